@@ -12,7 +12,7 @@ from pathlib import Path
 
 from bench.harness import node
 from redlock_fast._config.tls import tls_options
-from redlock_fast._protocol.tls_stream import fallback_reason
+from redlock_fast._protocol.connection.tls_stream import fallback_reason
 from redlock_fast.testing import find_server
 
 PACKAGES = (

@@ -39,7 +39,7 @@ from redlock_fast._locking.holder import Holder
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.telemetry import log_lock
 from redlock_fast._locking.transfer import detach
-from redlock_fast._protocol.engine import Engine
+from redlock_fast._protocol.engine.engine import Engine
 from redlock_fast.errors import (
     ClosedError,
     ConfigurationError,

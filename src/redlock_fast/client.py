@@ -27,7 +27,7 @@ from redlock_fast._locking.holder import Holder
 from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.transfer import detach
 from redlock_fast._platform.pool import in_thread
-from redlock_fast._protocol.engine import Engine
+from redlock_fast._protocol.engine.engine import Engine
 from redlock_fast.errors import ClosedError
 
 P = ParamSpec("P")

@@ -25,8 +25,8 @@ from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.renewal.turns import take_turn
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.waiting.contend import contend
-from redlock_fast._protocol.round import single_round
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.round import single_round
+from redlock_fast._protocol.round.rules import FOREVER
 
 NAMES = map(b"lock %d".__mod__, count())
 SOURCES = Path(__file__).resolve().parents[2] / "src" / "redlock_fast"

@@ -12,8 +12,8 @@ from redlock_fast._locking.plan import AnyRound, Driver
 from redlock_fast._locking.renewal.maintenance import maintain
 from redlock_fast._locking.request import Contract, Settings
 from redlock_fast._locking.session import Session
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast.errors import NoQuorum
 from simulation.clock import DRIFT_FACTOR, Clock
 from simulation.network import Link

@@ -6,7 +6,7 @@ from support.world import MS
 from redlock_fast._locking.hold import HELD, LockView
 from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.request import BY_RETRIES, Request
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 
 # How far an acquire may overrun its time limit, to finish connecting and its last few commands.
 OVERTIME_NS = 750 * MS

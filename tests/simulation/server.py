@@ -4,7 +4,7 @@ from support.world import BY_SHA, BY_TEXT, OK, Master, info, parse
 
 from redlock_fast._locking.label import token_of
 from redlock_fast._protocol import scripts
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.scripts import SECOND
 from simulation.clock import Clock
 

@@ -4,7 +4,7 @@ import pytest
 from support.world import MS, Queue
 
 from redlock_fast._locking.request import BY_RETRIES
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.scripts import QUEUE
 from simulation.scenarios.verdicts import block
 from simulation.test_fairness import healthy, start

@@ -10,7 +10,7 @@ import pytest
 from support.world import MS, Queue
 
 from redlock_fast._locking.waiting.position import EARLY_ATTEMPTS
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.scripts import QUEUE
 from simulation.scenarios.verdicts import block
 from simulation.test_fairness import healthy, repeat, start

@@ -7,7 +7,7 @@ import pytest
 from support.world import MS
 
 from redlock_fast._locking.request import BY_RETRIES, Contract, Request
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.scripts import MAX_ENTRIES, QUEUE
 from simulation import program
 from simulation.client import Client

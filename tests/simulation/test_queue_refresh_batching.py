@@ -8,7 +8,7 @@ from support.world import MS
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.waiting import batching
 from redlock_fast._locking.waiting.position import REFRESH_NS
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from simulation import program
 from simulation.test_fairness import healthy
 

@@ -11,8 +11,8 @@ from redlock_fast._config.masters import parse_masters
 from redlock_fast._io.discovery.cluster import find_slots
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._locking.request import Request
-from redlock_fast._protocol.rules import FOREVER
-from redlock_fast._protocol.slots import slot_of
+from redlock_fast._protocol.round.rules import FOREVER
+from redlock_fast._protocol.wire.slots import slot_of
 from simulation import program, verbs
 from simulation.scenarios.topologies import (
     DisagreeingSentinels,

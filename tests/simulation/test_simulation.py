@@ -11,7 +11,7 @@ from support.world import MS
 
 import redlock_fast
 from redlock_fast._locking.request import Request
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.timeouts import Timeouts
 from simulation import clock, program, run, verbs
 from simulation.scenarios.mixed import DataLoss, Mixed

@@ -10,8 +10,8 @@ from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.renewal import extend as extending
 from redlock_fast._locking.request import Settings
-from redlock_fast._protocol.commands import LOCKED, OWNED
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
+from redlock_fast._protocol.wire.commands import LOCKED, OWNED
 from simulation import program
 from simulation.program import Lock, draw_request
 

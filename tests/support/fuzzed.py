@@ -38,8 +38,8 @@ from redlock_fast._config.masters import parse_masters
 from redlock_fast._io.native_renewer import NativeRenewer
 from redlock_fast._io.reactor import Reactor
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
 from redlock_fast.errors import ConfigurationError
 

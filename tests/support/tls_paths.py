@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from redlock_fast._config.tls import tls_options
-from redlock_fast._protocol.tls_stream import fallback_reason
+from redlock_fast._protocol.connection.tls_stream import fallback_reason
 
 # Computed independently of the library, so that a bug in its detection cannot skip the tests.
 HAS_NATIVE_TLS = (

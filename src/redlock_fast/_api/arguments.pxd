@@ -1,6 +1,6 @@
 cimport cython
 
-from redlock_fast._protocol.rules cimport drift_ns, ns_of
+from redlock_fast._protocol.round.rules cimport drift_ns, ns_of
 
 cdef long long BY_RETRIES, FOREVER
 cdef Py_ssize_t _MAX_RESOURCE

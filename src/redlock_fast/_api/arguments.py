@@ -19,7 +19,7 @@ import cython
 from cython.cimports.cpython.long import PyLong_AsLongLongAndOverflow
 
 from redlock_fast._locking.request import BY_RETRIES
-from redlock_fast._protocol.rules import FOREVER, MAX_MS, NS_PER_MS, drift_ns, ns_of
+from redlock_fast._protocol.round.rules import FOREVER, MAX_MS, NS_PER_MS, drift_ns, ns_of
 from redlock_fast.errors import ShortTTLWarning
 
 T = TypeVar("T")

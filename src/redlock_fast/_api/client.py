@@ -23,7 +23,7 @@ from redlock_fast._locking.plan import ALL_MASTERS, Plan
 from redlock_fast._locking.renewal.extend import extend, extend_one
 from redlock_fast._locking.request import Request
 from redlock_fast._platform.threads import let_others_run
-from redlock_fast._protocol.commands import LOCKED
+from redlock_fast._protocol.wire.commands import LOCKED
 from redlock_fast.errors import ClosedError
 
 

@@ -22,8 +22,8 @@ from redlock_fast._locking.traces import Traces
 from redlock_fast._platform.clock import wall_us
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
 from redlock_fast._platform.forks import close_in_child, generation
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.rules import MAX_MS, NS_PER_MS
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.rules import MAX_MS, NS_PER_MS
 from redlock_fast._protocol.timeouts import Timeouts
 
 

@@ -20,7 +20,7 @@ from redlock_fast._locking.telemetry import shown
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._platform.forks import generation
 from redlock_fast._platform.frames import CallSite
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS
+from redlock_fast._protocol.round.rules import FOREVER, NS_PER_MS
 from redlock_fast.errors import LockLost
 
 # Called with the lock and the reason ("expired" or "foreign") when a lock is lost.

@@ -14,7 +14,7 @@ from redlock_fast._io.discovery.cluster import find_slots
 from redlock_fast._io.discovery.sentinel import find_primary
 from redlock_fast._io.endpoints import server_at, tls_names
 from redlock_fast._io.survey import Survey
-from redlock_fast._protocol.slots import slot_of
+from redlock_fast._protocol.wire.slots import slot_of
 
 
 class Server(NamedTuple):

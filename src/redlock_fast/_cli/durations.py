@@ -8,7 +8,7 @@ from datetime import timedelta
 from decimal import Decimal
 
 from redlock_fast._cli.text import masked, unquote
-from redlock_fast._protocol.rules import MAX_MS
+from redlock_fast._protocol.round.rules import MAX_MS
 
 _UNIT_MS = {
     **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 1),

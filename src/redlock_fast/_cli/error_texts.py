@@ -6,8 +6,8 @@ import redis
 
 from redlock_fast._cli.connections import LIMIT_S
 from redlock_fast._config.masters import MasterOptions
-from redlock_fast._protocol.tls_stream import describe_failure
-from redlock_fast._protocol.wire import error_kind, error_reason, error_text
+from redlock_fast._protocol.connection.tls_stream import describe_failure
+from redlock_fast._protocol.wire.wire import error_kind, error_reason, error_text
 
 
 def cause_of(error: Exception, server: MasterOptions) -> str:

@@ -17,7 +17,7 @@ from redlock_fast._cli.messages import say
 from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.text import count_up_to, json_names, name_prefix, shown_name
 from redlock_fast._cli.verdicts import in_words, judge
-from redlock_fast._protocol.rules import quorum
+from redlock_fast._protocol.round.rules import quorum
 
 _MAX_LIMIT = 100_000
 

@@ -32,7 +32,7 @@ from redlock_fast._cli.verdicts import TOKEN, Key
 from redlock_fast._config.masters import MasterOptions, MasterSpec
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._protocol.scripts import QUEUE, TOKEN_LENGTH
-from redlock_fast._protocol.slots import slot_of
+from redlock_fast._protocol.wire.slots import slot_of
 
 # Keys in one step of SCAN, and in one pipeline: each occupies the server for a few milliseconds.
 _BATCH: Final = 1000

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from redlock_fast._cli.text import printable
 from redlock_fast._locking import label
-from redlock_fast._protocol.rules import quorum
+from redlock_fast._protocol.round.rules import quorum
 
 # The most members of a read lock to fetch.
 MAX_READERS: Final = 10_000

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.rules import NS_PER_MS
 
 _STEP_NS: Final = 5 * NS_PER_MS
 # The longest wait for pending deletes when closing, even if replies keep arriving.

@@ -21,7 +21,7 @@ from redlock_fast._platform.clock cimport FOREVER, clock_ns, nap
 from redlock_fast._platform.forks cimport allow_forks, block_forks
 from redlock_fast._platform.parking cimport gevent_support, main_hub
 from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
-from redlock_fast._protocol.engine cimport is_stalled
+from redlock_fast._protocol.engine.engine cimport is_stalled
 
 from redlock_fast._platform import log
 from redlock_fast._platform.forks import count_starting

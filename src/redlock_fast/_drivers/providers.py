@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from redlock_fast._io.endpoints import LookupFailed
-from redlock_fast._protocol.dial import LookupRequest
+from redlock_fast._protocol.connection.dial import LookupRequest
 
 
 def start_providers(driver: Callable[[], Any], request: LookupRequest) -> None:

@@ -5,8 +5,8 @@ from redlock_fast._io.asyncio_runner cimport AsyncioRunner, RoundFuture
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport Driver
 from redlock_fast._locking.session cimport Session
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport Round
 
 cdef class TaskDriver(Driver):
     cdef readonly Engine engine

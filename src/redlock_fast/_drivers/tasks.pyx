@@ -26,8 +26,8 @@ from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.forks cimport process_now
 from redlock_fast._platform.step_log cimport begin_call, is_on, note_for_client, refresh
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport Round
 
 from redlock_fast._drivers.cancelled import CancelledHolders, let_cancellations_spread
 from redlock_fast._drivers.connections import connecting, draining

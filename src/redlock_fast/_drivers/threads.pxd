@@ -6,8 +6,8 @@ from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport Driver, Wait
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport Round
 
 cdef class ThreadDriver(Driver):
     cdef readonly Engine engine

@@ -6,7 +6,7 @@ from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import Driver, Plan, Wait
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
-from redlock_fast._protocol.engine import Engine
+from redlock_fast._protocol.engine.engine import Engine
 
 _T = TypeVar("_T")
 

@@ -3,8 +3,8 @@ from libc.stdint cimport int64_t
 from redlock_fast._io.native_renewer cimport NativeRenewer
 from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._platform.parking cimport Parker
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport Round
 
 cdef enum Stage:
     FRESH = 0       # not awaited yet

@@ -4,8 +4,8 @@ from contextvars import Context
 from typing import Any, Self, final
 
 from redlock_fast._io.native_renewer import NativeRenewer
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
 
 @final
 class RoundFuture:

@@ -17,11 +17,11 @@ from cpython.pythread cimport PyThread_get_thread_ident
 
 from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport process_now
-from redlock_fast._protocol.commands cimport ACQUIRE
-from redlock_fast._protocol.engine cimport is_stalled
-from redlock_fast._protocol.round cimport BY_VOTES, SILENT_QUORUM
-from redlock_fast._protocol.rules cimport is_quorum
-from redlock_fast._protocol.timer cimport patience_of, spend_patience
+from redlock_fast._protocol.wire.commands cimport ACQUIRE
+from redlock_fast._protocol.engine.engine cimport is_stalled
+from redlock_fast._protocol.round.round cimport BY_VOTES, SILENT_QUORUM
+from redlock_fast._protocol.round.rules cimport is_quorum
+from redlock_fast._protocol.round.timer cimport patience_of, spend_patience
 
 from redlock_fast._io.watcher import Watcher
 from redlock_fast.errors import ClosedError

@@ -21,9 +21,9 @@ from redlock_fast._config.masters import MasterOptions, Place, Secret
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._platform.forks import ForkGuard
 from redlock_fast._platform.unpatched import original
-from redlock_fast._protocol.probe import probe_hello
-from redlock_fast._protocol.tls_stream import describe_failure
-from redlock_fast._protocol.wire import error_kind, error_reason, error_text
+from redlock_fast._protocol.connection.probe import probe_hello
+from redlock_fast._protocol.connection.tls_stream import describe_failure
+from redlock_fast._protocol.wire.wire import error_kind, error_reason, error_text
 
 Command = tuple[Any, ...]
 Login = tuple[str | None, Secret | None]

@@ -36,7 +36,7 @@ from redlock_fast._platform.entropy import draw_jitter
 
 _SECOND_NS = 1_000_000_000
 # A silent connection may have been dropped, or its server may be busy, and new handshakes would
-# keep it so. A probe tells those apart, as in `_protocol/spare.pxi`. It follows this silence.
+# keep it so. A probe tells those apart, as in `_protocol/node/spare.pxi`. It follows this silence.
 _SILENCE_NS = _SECOND_NS // 2
 # The same if the primary's connection has just failed too. A short lock cannot wait longer.
 _RECONNECT_SILENCE_NS = _SECOND_NS // 20

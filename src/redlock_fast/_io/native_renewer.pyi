@@ -1,7 +1,7 @@
 from typing import final
 
 from redlock_fast._io.reactor import Reactor
-from redlock_fast._protocol.renewal_handle import RenewalHandle
+from redlock_fast._protocol.round.renewal_handle import RenewalHandle
 
 @final
 class NativeHandle(RenewalHandle): ...

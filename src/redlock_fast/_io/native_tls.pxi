@@ -6,8 +6,8 @@
 from cpython.ref cimport Py_INCREF
 
 from redlock_fast._platform cimport openssl
-from redlock_fast._protocol.tls_stream cimport TlsStream
-from redlock_fast._protocol.wire cimport buf_reserve
+from redlock_fast._protocol.connection.tls_stream cimport TlsStream
+from redlock_fast._protocol.wire.wire cimport buf_reserve
 
 cdef enum:
     # The most bytes to encrypt before the mutex is released: four full records.

@@ -17,7 +17,7 @@ from redlock_fast._platform.threads cimport (
     semaphore_post,
     semaphore_wait,
 )
-from redlock_fast._protocol.round cimport CHUNK, Link
+from redlock_fast._protocol.round.round cimport CHUNK, Link
 
 cdef WaitSlot _no_waiter
 

@@ -6,11 +6,11 @@ from redlock_fast._io.yield_budget cimport YieldBudget
 from redlock_fast._platform.openssl cimport SSL
 from redlock_fast._platform.sockets cimport Poller, Ready
 from redlock_fast._platform.threads cimport ClientLock, Mutex
-from redlock_fast._protocol.topology cimport MAX_NODES
-from redlock_fast._protocol.connection cimport Connection
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport MAX_MASTERS
-from redlock_fast._protocol.wire cimport Buf
+from redlock_fast._protocol.topology.topology cimport MAX_NODES
+from redlock_fast._protocol.connection.connection cimport Connection
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport MAX_MASTERS
+from redlock_fast._protocol.wire.wire cimport Buf
 
 cdef enum:
     MAX_SOCKETS = 2 * MAX_NODES

@@ -1,6 +1,6 @@
 from typing import Self, final
 
-from redlock_fast._protocol.engine import Engine
+from redlock_fast._protocol.engine.engine import Engine
 
 @final
 class SocketSet:

@@ -11,8 +11,8 @@ from redlock_fast._io.line_count cimport count_lines
 from redlock_fast._io.yield_budget cimport charge_yield
 from redlock_fast._platform cimport sockets as net
 from redlock_fast._platform.threads cimport mutex_init, mutex_lock, mutex_unlock, yield_cpu
-from redlock_fast._protocol.connection cimport wire_out
-from redlock_fast._protocol.wire cimport buf_free, buf_put
+from redlock_fast._protocol.connection.connection cimport wire_out
+from redlock_fast._protocol.wire.wire cimport buf_free, buf_put
 
 cdef enum:
     CHUNK = 64 * 1024           # bytes per `recv`

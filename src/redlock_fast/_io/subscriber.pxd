@@ -1,8 +1,8 @@
 from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._io.reactor cimport Reactor
-from redlock_fast._protocol.connection cimport Connection
-from redlock_fast._protocol.engine cimport Engine
+from redlock_fast._protocol.connection.connection cimport Connection
+from redlock_fast._protocol.engine.engine cimport Engine
 
 cdef class Subscriber:
     cdef object __weakref__

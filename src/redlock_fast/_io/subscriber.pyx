@@ -21,12 +21,12 @@ from redlock_fast._io.thread_runner cimport wait_for_events
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.parking cimport caller_id, gevent_support, main_hub
 from redlock_fast._platform.step_log cimport is_on, note_for_client
-from redlock_fast._protocol.connection cimport READY, Connection
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.node cimport Node, is_ready, is_suspect
-from redlock_fast._protocol.rules cimport is_quorum
-from redlock_fast._protocol.topology cimport Master
-from redlock_fast._protocol.wire cimport put_command
+from redlock_fast._protocol.connection.connection cimport READY, Connection
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.node.node cimport Node, is_ready, is_suspect
+from redlock_fast._protocol.round.rules cimport is_quorum
+from redlock_fast._protocol.topology.topology cimport Master
+from redlock_fast._protocol.wire.wire cimport put_command
 
 import hiredis
 

@@ -22,9 +22,9 @@ from libc.stdlib cimport free
 from redlock_fast._platform.clock cimport NEVER, clock_ns, nap
 from redlock_fast._platform.forks cimport check_process, process_now
 from redlock_fast._platform.parking cimport gevent_support, main_hub
-from redlock_fast._protocol.engine cimport is_send_delayed
-from redlock_fast._protocol.round cimport BLOCKED
-from redlock_fast._protocol.topology cimport Master
+from redlock_fast._protocol.engine.engine cimport is_send_delayed
+from redlock_fast._protocol.round.round cimport BLOCKED
+from redlock_fast._protocol.topology.topology cimport Master
 
 from redlock_fast._platform.interrupts import raise_pending
 from redlock_fast.errors import ClosedError

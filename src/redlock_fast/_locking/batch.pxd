@@ -1,7 +1,7 @@
 from redlock_fast._locking.hold cimport Hold, new_hold
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
-from redlock_fast._protocol.round cimport Round, new_round
+from redlock_fast._protocol.round.round cimport Round, new_round
 
 cdef int SLICE
 cdef object HELD

@@ -15,9 +15,9 @@ from redlock_fast._locking.plan import ALL_MASTERS, SLICE, Plan, Wait
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
-from redlock_fast._protocol.commands import ACQUIRE
-from redlock_fast._protocol.round import Round, new_round
-from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM
+from redlock_fast._protocol.round.round import Round, new_round
+from redlock_fast._protocol.round.rules import FOREVER, NO, NO_QUORUM
+from redlock_fast._protocol.wire.commands import ACQUIRE
 
 
 def acquire_many(

@@ -11,9 +11,8 @@ from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.request import PLAIN, LockKind
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
-from redlock_fast._protocol.commands import ANNOUNCE, RELEASE
-from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import (
+from redlock_fast._protocol.round.round import Round, single_round
+from redlock_fast._protocol.round.rules import (
     FOREVER,
     MIN_PAUSE_NS,
     NO,
@@ -23,6 +22,7 @@ from redlock_fast._protocol.rules import (
     quorum,
 )
 from redlock_fast._protocol.stats import RELEASES
+from redlock_fast._protocol.wire.commands import ANNOUNCE, RELEASE
 
 # `await_minority` stops waiting when no connection has made progress for this long.
 _STALL_NS: Final = 250 * NS_PER_MS

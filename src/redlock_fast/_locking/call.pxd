@@ -3,8 +3,8 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._locking.plan cimport Driver
 from redlock_fast._locking.request cimport Settings
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport Round
 
 cdef int64_t BY_RETRIES, FOREVER, MIN_PAUSE_NS, NS_PER_MS
 

@@ -11,9 +11,9 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum, shown, unusable
 from redlock_fast._locking.transfer import adopt
 from redlock_fast._locking.waiting.contend import give_up
-from redlock_fast._protocol.commands import ACQUIRE, OWNED, RELEASE
-from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import FOREVER, YES, is_quorum
+from redlock_fast._protocol.round.round import Round, single_round
+from redlock_fast._protocol.round.rules import FOREVER, YES, is_quorum
+from redlock_fast._protocol.wire.commands import ACQUIRE, OWNED, RELEASE
 
 
 def acquire_as(

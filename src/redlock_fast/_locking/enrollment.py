@@ -9,10 +9,10 @@ from redlock_fast._locking import by_token
 from redlock_fast._locking.plan import ALL_MASTERS, Plan
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import unusable, why_no_quorum
-from redlock_fast._protocol.commands import LOCKED, SEED
-from redlock_fast._protocol.round import single_round
-from redlock_fast._protocol.rules import YES, quorum
+from redlock_fast._protocol.round.round import single_round
+from redlock_fast._protocol.round.rules import YES, quorum
 from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
+from redlock_fast._protocol.wire.commands import LOCKED, SEED
 from redlock_fast.errors import NoQuorum
 
 

@@ -3,9 +3,9 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport Driver
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport Round, new_round, single_round
-from redlock_fast._protocol.rules cimport quorum
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport Round, new_round, single_round
+from redlock_fast._protocol.round.rules cimport quorum
 
 cdef int64_t FOREVER
 

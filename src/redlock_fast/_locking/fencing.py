@@ -19,11 +19,11 @@ import cython
 
 from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import ALL_MASTERS, Driver, Plan
-from redlock_fast._protocol.commands import COUNTER, RAISE, SEED
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round, new_round, single_round
-from redlock_fast._protocol.rules import FOREVER, YES, quorum
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round, new_round, single_round
+from redlock_fast._protocol.round.rules import FOREVER, YES, quorum
 from redlock_fast._protocol.scripts import COUNT_KEY
+from redlock_fast._protocol.wire.commands import COUNTER, RAISE, SEED
 
 
 class Fencing:

@@ -3,7 +3,7 @@ from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._locking.renewal.expiry cimport Expiry, KeyRepair
 from redlock_fast._locking.request cimport Request
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.round.round cimport Round
 
 cdef int64_t FOREVER
 cdef int NO

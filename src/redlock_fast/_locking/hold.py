@@ -14,8 +14,8 @@ from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.request import Request
 from redlock_fast._platform.step_log import quoted
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NO
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, NO
 
 
 class State(Enum):

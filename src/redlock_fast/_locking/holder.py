@@ -13,10 +13,10 @@ from redlock_fast._locking import label
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
-from redlock_fast._protocol.commands import HOLDER
-from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import MAX_TRIP_NS, NO, NO_QUORUM, NS_PER_MS, quorum
+from redlock_fast._protocol.round.round import Round, single_round
+from redlock_fast._protocol.round.rules import MAX_TRIP_NS, NO, NO_QUORUM, NS_PER_MS, quorum
 from redlock_fast._protocol.scripts import TOKEN_LENGTH
+from redlock_fast._protocol.wire.commands import HOLDER
 
 _REPLY: Final = re.compile(rb"(-?\d{1,18}) (\w{1,8})(.*)")
 _POLL_NS: Final = 5 * NS_PER_MS

@@ -3,9 +3,9 @@ from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.renewal.expiry cimport Expiry
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.rules cimport is_quorum, ns_of
-from redlock_fast._protocol.topology cimport Master
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.rules cimport is_quorum, ns_of
+from redlock_fast._protocol.topology.topology cimport Master
 
 
 @cython.final

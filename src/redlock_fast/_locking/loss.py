@@ -8,8 +8,8 @@ import cython
 from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.telemetry import log_lock
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.rules import is_quorum, ns_of
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.rules import is_quorum, ns_of
 
 _BLOCK_IS_OPEN = (
     "is no longer renewed: its client was closed while its with-block is still open. "

@@ -17,8 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
-from redlock_fast._protocol.renewal_handle import RenewalHandle
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.round.renewal_handle import RenewalHandle
+from redlock_fast._protocol.round.round import Round
 
 ALL_MASTERS: Final = 0xFFFFFFFF
 # Compiled loops keep the GIL, so a batch yields to other callers after this many items.

@@ -2,7 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from redlock_fast._platform.entropy cimport draw_token
-from redlock_fast._protocol.rules cimport drift_ns, ns_of
+from redlock_fast._protocol.round.rules cimport drift_ns, ns_of
 
 cdef object _SYSTEM_DRAW
 

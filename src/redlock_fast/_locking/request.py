@@ -8,8 +8,8 @@ from typing import Final
 
 from redlock_fast._platform import entropy
 from redlock_fast._platform.entropy import draw_token
-from redlock_fast._protocol import commands
-from redlock_fast._protocol.rules import FOREVER, MAX_MS, NS_PER_MS, drift_ns, ns_of
+from redlock_fast._protocol.round.rules import FOREVER, MAX_MS, NS_PER_MS, drift_ns, ns_of
+from redlock_fast._protocol.wire import commands
 
 # `Request.wait_ns` of a call without `wait`: the client's `retries` decide.
 BY_RETRIES: Final = -1

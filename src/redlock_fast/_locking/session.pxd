@@ -13,9 +13,9 @@ from redlock_fast._locking.renewal.repairs cimport Repairs
 from redlock_fast._locking.renewal.schedule cimport Schedule
 from redlock_fast._locking.waiting.wait_queue cimport QueueEntry, WaitQueues
 from redlock_fast._platform.step_log cimport is_on, note, quoted
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport Round, new_round, single_round
-from redlock_fast._protocol.rules cimport ns_of
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport Round, new_round, single_round
+from redlock_fast._protocol.round.rules cimport ns_of
 
 # Imported constants, as C values.
 cdef int64_t BY_RETRIES, FOREVER

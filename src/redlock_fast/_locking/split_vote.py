@@ -13,9 +13,9 @@ from typing import Final
 from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import Plan, Wait
 from redlock_fast._locking.waiting.waiter import Waiter
-from redlock_fast._protocol.commands import FINGERPRINT
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, MAX_TRIP_NS, NS_PER_MS, is_quorum, quorum
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, MAX_TRIP_NS, NS_PER_MS, is_quorum, quorum
+from redlock_fast._protocol.wire.commands import FINGERPRINT
 
 MAX_RETRIES: Final = 8
 # Attempts collide unless they are about a round trip apart. So the random pause is up to this many

@@ -19,10 +19,10 @@ from redlock_fast._locking.telemetry import (
     unusable,
     why_no_quorum,
 )
-from redlock_fast._protocol.commands import ADOPT, RELEASE, RETOKEN
-from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, YES
+from redlock_fast._protocol.round.round import Round, single_round
+from redlock_fast._protocol.round.rules import FOREVER, NO, NO_QUORUM, YES
 from redlock_fast._protocol.stats import EXTENDED, LOSSES
+from redlock_fast._protocol.wire.commands import ADOPT, RELEASE, RETOKEN
 
 # The most attempts to adopt a lock with a fencing token; concurrent adopters can make them fail.
 MAX_ATTEMPTS: Final = 20

@@ -27,7 +27,7 @@ from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import listed
 from redlock_fast._platform.entropy import draw_jitter
-from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.round.rules import NS_PER_MS
 from redlock_fast.compat._shared import direct_redlock, keep_alive, native
 from redlock_fast.compat._shared.backend import Grant, Granted
 from redlock_fast.compat._shared.direct_redlock import AsyncDirect

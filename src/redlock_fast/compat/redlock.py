@@ -34,7 +34,7 @@ from redlock_fast._api import arguments
 from redlock_fast._config.masters import listed
 from redlock_fast._locking.request import Settings
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
-from redlock_fast._protocol import rules
+from redlock_fast._protocol.round import rules
 from redlock_fast._protocol.scripts import RELEASE
 from redlock_fast._protocol.scripts.loader import Loader
 from redlock_fast.compat._shared import serial_redlock

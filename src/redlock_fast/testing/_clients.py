@@ -13,7 +13,7 @@ from redlock_fast._config.masters import MasterSpec, parse_masters
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.telemetry import shown
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.round.rules import NS_PER_MS
 from redlock_fast._protocol.timeouts import Timeouts
 from redlock_fast.client import Redlock
 

@@ -29,7 +29,7 @@ from support.helpers import (
 from redlock_fast import NoQuorum
 from redlock_fast import asyncio as aio
 from redlock_fast._locking.request import Request
-from redlock_fast._protocol import rules
+from redlock_fast._protocol.round import rules
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 # -- the loop is never blocked -------------------------------------------------------------------

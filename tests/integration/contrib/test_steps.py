@@ -38,7 +38,7 @@ from redlock_fast import Redlock
 from redlock_fast._locking.request import PERMIT, Request
 from redlock_fast._locking.waiting.waiter import Waiter
 from redlock_fast._platform.step_log import MAX_STEPS
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast.compat import redis_lock
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 

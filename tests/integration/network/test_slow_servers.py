@@ -10,7 +10,7 @@ from support.fakes import RESET
 from support.helpers import HOUR, SLACK_MS, Stopwatch, eventually, in_child, is_renewed
 
 from redlock_fast import NoQuorum
-from redlock_fast._protocol.probe import probe_hello
+from redlock_fast._protocol.connection.probe import probe_hello
 
 DEFAULTS = {"master_timeout": None, "connect_timeout": None}
 

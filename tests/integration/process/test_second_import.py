@@ -318,7 +318,7 @@ with forgotten():
 import ssl
 from redlock_fast import Redlock
 from redlock_fast._config.tls import tls_options
-from redlock_fast._protocol.tls_stream import fallback_reason
+from redlock_fast._protocol.connection.tls_stream import fallback_reason
 
 for client in (first, Redlock(sys.argv[1])):
     with client, client.lock("res"):

@@ -4,7 +4,8 @@ import pytest
 from support.helpers import HOUR, all_have, are_clean, eventually, pttls_of
 
 from redlock_fast import NoQuorum
-from redlock_fast._protocol import rules, scripts
+from redlock_fast._protocol import scripts
+from redlock_fast._protocol.round import rules
 
 
 def test_a_delayed_extension_cannot_shorten_an_adopted_lock(client, masters, make_client):

@@ -7,7 +7,7 @@ from support.helpers import HOUR, eventually, pair, run_script, thread_count
 
 from redlock_fast._config import tls_context
 from redlock_fast._config.tls import tls_options
-from redlock_fast._protocol.tls_stream import fallback_reason
+from redlock_fast._protocol.connection.tls_stream import fallback_reason
 
 pytestmark = [pytest.mark.extra, pytest.mark.tls_path("native")]
 

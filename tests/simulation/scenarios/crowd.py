@@ -6,7 +6,7 @@ from support.world import MS
 
 from redlock_fast._locking.request import BY_RETRIES
 from redlock_fast._locking.waiting.position import ENTRY_MS, REFRESH_NS
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.scripts import CHANNEL, QUARANTINE_KEY, QUEUE
 from simulation import faults, program, verbs
 from simulation.scheduler import World

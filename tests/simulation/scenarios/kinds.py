@@ -10,7 +10,7 @@ from redlock_fast._locking.kinds import ownership
 from redlock_fast._locking.kinds.group import acquire_all
 from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit, permits_of
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast.errors import NotAcquired
 from simulation import faults, program, verbs
 from simulation.scheduler import World

@@ -3,7 +3,7 @@
 from support.world import MS
 
 from redlock_fast._locking.request import Contract
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from simulation import faults, program, verbs
 from simulation.scheduler import World
 

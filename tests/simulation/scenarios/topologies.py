@@ -9,10 +9,10 @@ from redlock_fast._io.discovery import discover
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._io.survey import STAGGER_S, Survey
 from redlock_fast._protocol import scripts
-from redlock_fast._protocol.dial import LookupResult
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.connection.dial import LookupResult
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.scripts import QUEUE
-from redlock_fast._protocol.slots import slot_of
+from redlock_fast._protocol.wire.slots import slot_of
 from simulation import faults, verbs
 from simulation.scheduler import World
 from simulation.server import Server

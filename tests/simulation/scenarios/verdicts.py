@@ -10,7 +10,7 @@ from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.request import BY_RETRIES, READER
 from redlock_fast._locking.waiting.position import REFRESH_NS
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.scripts import MAX_ENTRIES, QUARANTINE_KEY, QUEUE
 from simulation import program, verbs
 from simulation.scenarios import kinds

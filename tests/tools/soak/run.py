@@ -55,7 +55,7 @@ from typing import Any
 from redlock_fast import LockLost, NoQuorum, NotAcquired, Redlock
 from redlock_fast import asyncio as aio
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 

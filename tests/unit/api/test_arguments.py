@@ -23,7 +23,7 @@ from support.world import MS, QUICK
 from redlock_fast import ShortTTLWarning
 from redlock_fast._api import arguments
 from redlock_fast._locking.request import BY_RETRIES
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 
 NAN = math.nan
 MAX_MS = 2**42
@@ -243,7 +243,7 @@ import numpy
 from redlock_fast import ShortTTLWarning
 from redlock_fast._api import arguments
 from redlock_fast._locking.request import BY_RETRIES
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 
 for kind in (numpy.int64, numpy.uint16, numpy.intp):
     ms = arguments.milliseconds("ttl", kind(10_000))

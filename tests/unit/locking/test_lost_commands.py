@@ -6,8 +6,8 @@ from support.world import MS, World
 from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.transfer import adopt
-from redlock_fast._protocol.commands import ACQUIRE, EXTEND, OWNED, RELEASE, SHARE_EXTEND
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.wire.commands import ACQUIRE, EXTEND, OWNED, RELEASE, SHARE_EXTEND
 from redlock_fast.errors import NoQuorum
 
 

@@ -13,9 +13,9 @@ from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._locking.transfer import adopt, detach
-from redlock_fast._protocol.commands import LOCKED, OWNED
 from redlock_fast._protocol.scripts import FINGERPRINT
 from redlock_fast._protocol.timeouts import Timeouts
+from redlock_fast._protocol.wire.commands import LOCKED, OWNED
 from redlock_fast.errors import NoQuorum, NotAcquired
 
 TTL = 30_000

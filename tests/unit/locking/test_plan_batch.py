@@ -25,7 +25,7 @@ from redlock_fast._locking.batch import acquire_many, release_many
 from redlock_fast._locking.plan import SLICE
 from redlock_fast._locking.renewal.extend import extend
 from redlock_fast._locking.request import Request
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast.errors import NoQuorum
 
 

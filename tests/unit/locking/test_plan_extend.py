@@ -17,8 +17,8 @@ from support.world import (
 
 from redlock_fast._locking.hold import HELD, LOST, RELEASED
 from redlock_fast._locking.renewal.extend import extend
-from redlock_fast._protocol.commands import ACQUIRE, EXTEND
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.wire.commands import ACQUIRE, EXTEND
 from redlock_fast.errors import NoQuorum
 
 

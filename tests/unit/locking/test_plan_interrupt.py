@@ -26,7 +26,7 @@ from redlock_fast._locking.batch import acquire_many
 from redlock_fast._locking.hold import HELD, RELEASED
 from redlock_fast._locking.renewal.extend import extend
 from redlock_fast._locking.request import Request
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.round.round import Round
 from redlock_fast.errors import NoQuorum
 
 POINTS = ["before the round", "queued", "sent", "one answer", "two answers", "decided", "pause"]

@@ -29,9 +29,9 @@ from support.world import (
 
 from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.request import Request, Settings
-from redlock_fast._protocol.commands import ACQUIRE
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NO, YES
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, NO, YES
+from redlock_fast._protocol.wire.commands import ACQUIRE
 from redlock_fast.errors import NoQuorum
 
 

@@ -25,7 +25,7 @@ from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import Contract, Request
 from redlock_fast._locking.transfer import adopt
-from redlock_fast._protocol.commands import LOCKED, OWNED
+from redlock_fast._protocol.wire.commands import LOCKED, OWNED
 from redlock_fast.errors import NoQuorum
 
 

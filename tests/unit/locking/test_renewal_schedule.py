@@ -13,8 +13,8 @@ from redlock_fast._locking.hold import HELD, LOST, LockView
 from redlock_fast._locking.renewal.maintenance import maintain
 from redlock_fast._locking.renewal.renewals import MAX_BATCH
 from redlock_fast._locking.request import Contract, Request
-from redlock_fast._protocol.commands import COUNTER, EXTEND
-from redlock_fast._protocol.rules import FOREVER, YES
+from redlock_fast._protocol.round.rules import FOREVER, YES
+from redlock_fast._protocol.wire.commands import COUNTER, EXTEND
 
 
 class Block(LockView):

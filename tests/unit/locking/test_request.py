@@ -10,7 +10,7 @@ from support.helpers import HOUR
 
 from redlock_fast import Redlock
 from redlock_fast._locking.request import PERMIT, READER, Request, Settings
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 
 FIELDS = [name for name, member in vars(Request).items() if isgetsetdescriptor(member)]
 # Arguments of `Redlock.lock` that its block keeps, and that the acquisition does not need.

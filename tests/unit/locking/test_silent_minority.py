@@ -9,10 +9,10 @@ from support.world import MS, World
 from redlock_fast._locking.kinds.group import acquire_all
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.telemetry import reports_of
-from redlock_fast._protocol.commands import ACQUIRE
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import NO, YES
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import NO, YES
 from redlock_fast._protocol.timeouts import Timeouts
+from redlock_fast._protocol.wire.commands import ACQUIRE
 
 TTL = 30_000
 

@@ -33,9 +33,9 @@ from support.world import (
 )
 
 from redlock_fast._config.masters import Secret
-from redlock_fast._protocol.dial import LookupResult
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.connection.dial import LookupResult
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
 
 A, B, C = [(socket.AF_INET, (f"127.0.0.{i}", 7001)) for i in (1, 2, 3)]
 

@@ -29,10 +29,10 @@ from support.world import (
     verbs,
 )
 
-from redlock_fast._protocol.commands import ACQUIRE, EXTEND, LOCKED, OWNED, RELEASE
-from redlock_fast._protocol.dial import LookupResult
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.connection.dial import LookupResult
+from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
+from redlock_fast._protocol.wire.commands import ACQUIRE, EXTEND, LOCKED, OWNED, RELEASE
 
 MASTERS = ["redis://127.0.0.1:7001", "redis://127.0.0.1:7002", "redis+cluster://127.0.0.1:7003"]
 SLOTS = (0, 8191, ("127.0.0.1", 7003)), (8192, 16383, ("127.0.0.1", 7004))

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from support.world import GREETING, READY, T0, info, make_engine, resp
 
-from redlock_fast._protocol.dial import LookupResult
+from redlock_fast._protocol.connection.dial import LookupResult
 
 ENDPOINT = "127.0.0.1", 7001
 

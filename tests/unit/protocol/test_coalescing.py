@@ -18,8 +18,8 @@ from support.world import (
     verbs,
 )
 
-from redlock_fast._protocol.commands import ACQUIRE, EXTEND, JOIN, LOCKED, RELEASE
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.wire.commands import ACQUIRE, EXTEND, JOIN, LOCKED, RELEASE
 
 
 def make_world(mode="standalone"):

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.world import QUICK, commands, resp
 
-from redlock_fast._protocol import scripts, wire
+from redlock_fast._protocol import scripts
+from redlock_fast._protocol.wire import wire
 
 TOKEN = b"0123456789abcdef0123456789abcdef01234567"
 SCRIPTS = [scripts.RELEASE, scripts.EXTEND, scripts.LOOK]

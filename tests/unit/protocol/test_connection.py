@@ -58,10 +58,10 @@ from support.world import (
 )
 
 from redlock_fast._protocol import scripts
-from redlock_fast._protocol.connection import FOLLOWS
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.handshake import STEPS
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.connection.connection import FOLLOWS
+from redlock_fast._protocol.connection.handshake import STEPS
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
 
 PASSWORD = "S3cr3t!"
 CLIENT_ID = resp("CLIENT", "ID")

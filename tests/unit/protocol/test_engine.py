@@ -45,8 +45,8 @@ from support.world import (
     verbs,
 )
 
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
 
 # When a `Round` (one command to all masters) that starts at T0 times out. The engines of these
 # tests wait 50 ms for a reply.

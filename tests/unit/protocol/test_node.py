@@ -46,7 +46,7 @@ from support.world import (
     verbs,
 )
 
-from redlock_fast._protocol.engine import Engine
+from redlock_fast._protocol.engine.engine import Engine
 
 PASSWORD = "S3cr3t!"
 CLIENT_ID = resp("CLIENT", "ID")

@@ -3,9 +3,9 @@
 import pytest
 from support.world import MS, World
 
-from redlock_fast._protocol.commands import RENEW
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
+from redlock_fast._protocol.wire.commands import RENEW
 
 
 @pytest.mark.parametrize("is_drop_in", [False, True])

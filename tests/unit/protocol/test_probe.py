@@ -4,7 +4,7 @@ import ssl
 
 import pytest
 
-from redlock_fast._protocol.probe import probe_hello
+from redlock_fast._protocol.connection.probe import probe_hello
 
 ALERT = 0x15
 

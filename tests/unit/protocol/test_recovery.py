@@ -28,7 +28,11 @@ from support.world import (
     take,
 )
 
-from redlock_fast._protocol.commands import (
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER
+from redlock_fast._protocol.scripts import COUNT_KEY
+from redlock_fast._protocol.timeouts import Timeouts
+from redlock_fast._protocol.wire.commands import (
     ACQUIRE,
     COUNTER,
     EXTEND,
@@ -40,10 +44,6 @@ from redlock_fast._protocol.commands import (
     SEED,
     SHARE_EXTEND,
 )
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER
-from redlock_fast._protocol.scripts import COUNT_KEY
-from redlock_fast._protocol.timeouts import Timeouts
 
 NOSCRIPT = b"-NOSCRIPT No matching script.\r\n"
 QUARANTINE = (b"1000", b"1100", b"")

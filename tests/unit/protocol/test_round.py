@@ -39,11 +39,11 @@ from support.world import (
     take,
 )
 
-from redlock_fast._protocol import rules
-from redlock_fast._protocol.commands import COMMANDS
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round import rules
+from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
+from redlock_fast._protocol.wire.commands import COMMANDS
 
 ERROR = b"-ERR no\r\n"
 SECOND = 1000 * MS

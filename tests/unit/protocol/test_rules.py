@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.world import MS, NO, NO_QUORUM, QUICK, UNDECIDED, YES
 
-import redlock_fast._protocol.rules as compiled
+import redlock_fast._protocol.round.rules as compiled
 
 INT64 = 2**63 - 1
 DAY_MS = 24 * 60 * 60 * 1000

@@ -37,10 +37,10 @@ from support.world import (
     verbs,
 )
 
-from redlock_fast._protocol.commands import EXTEND
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
+from redlock_fast._protocol.wire.commands import EXTEND
 
 LOCAL = "127.0.0.1:55555"
 

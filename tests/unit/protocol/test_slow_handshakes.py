@@ -20,9 +20,9 @@ from support.world import (
     take,
 )
 
-from redlock_fast._protocol.dial import LookupResult
-from redlock_fast._protocol.probe import probe_hello
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.connection.dial import LookupResult
+from redlock_fast._protocol.connection.probe import probe_hello
+from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
 
 PROBE = probe_hello("127.0.0.1")

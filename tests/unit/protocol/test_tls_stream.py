@@ -29,8 +29,8 @@ from support.world import (
     take,
 )
 
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
 
 VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 

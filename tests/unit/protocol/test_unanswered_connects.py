@@ -22,7 +22,7 @@ from support.world import (
     take,
 )
 
-from redlock_fast._protocol.dial import LookupResult
+from redlock_fast._protocol.connection.dial import LookupResult
 from redlock_fast._protocol.timeouts import Timeouts
 
 A, B, C = [(socket.AF_INET, (f"127.0.0.{i}", 7001)) for i in (1, 2, 3)]

@@ -20,8 +20,8 @@ from redlock_fast import Redlock
 from redlock_fast._cli.exit_codes import DONE, NO, NO_QUORUM
 from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.text import masked, name_prefix, printable
-from redlock_fast._protocol.rules import quorum
-from redlock_fast._protocol.tls_stream import fallback_reason
+from redlock_fast._protocol.connection.tls_stream import fallback_reason
+from redlock_fast._protocol.round.rules import quorum
 
 if TYPE_CHECKING:
     from redlock_fast._cli.doctor.registry import Finding

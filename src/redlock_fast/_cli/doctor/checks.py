@@ -24,8 +24,8 @@ from redlock_fast._cli.doctor.registry import (
     register,
 )
 from redlock_fast._cli.facts import MARKERS
+from redlock_fast._protocol.connection.tls_stream import fallback_reason
 from redlock_fast._protocol.timeouts import PATIENCE_MS
-from redlock_fast._protocol.tls_stream import fallback_reason
 
 __all__ = ["CHECKS", "NOTE", "findings"]
 

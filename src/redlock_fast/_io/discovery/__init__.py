@@ -10,7 +10,7 @@ from redlock_fast._io.discovery.sentinel import confirm_primary, find_primary
 from redlock_fast._io.endpoints import server_at, tls_names
 from redlock_fast._io.names import look_up
 from redlock_fast._io.survey import Survey
-from redlock_fast._protocol.dial import LookupRequest, LookupResult
+from redlock_fast._protocol.connection.dial import LookupRequest, LookupResult
 
 
 def discover(result: LookupResult, request: LookupRequest, survey: Survey) -> None:

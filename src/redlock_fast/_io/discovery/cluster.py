@@ -12,8 +12,8 @@ from redlock_fast._config.masters import Endpoint, MasterOptions
 from redlock_fast._io.discovery.seeds import LATE_S, MALFORMED, rotated
 from redlock_fast._io.endpoints import LookupFailed, server_at
 from redlock_fast._io.survey import STAGGER_S, Survey
-from redlock_fast._protocol.dial import LookupRequest
-from redlock_fast._protocol.slots import is_same_cluster, members_of
+from redlock_fast._protocol.connection.dial import LookupRequest
+from redlock_fast._protocol.wire.slots import is_same_cluster, members_of
 
 _SLOTS = 16384
 # If the nodes of a user's client object must identify the Cluster, a majority of this many

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from redlock_fast._config.masters import Endpoint, MasterOptions
 from redlock_fast._io.discovery.seeds import LATE_S, MALFORMED, rotated
 from redlock_fast._io.survey import STAGGER_S, Survey
-from redlock_fast._protocol.dial import LookupRequest
+from redlock_fast._protocol.connection.dial import LookupRequest
 
 
 class Primary(NamedTuple):

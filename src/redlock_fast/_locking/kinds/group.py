@@ -18,9 +18,9 @@ from redlock_fast._locking.session import HAND_OVER_SHARE, Session
 from redlock_fast._locking.telemetry import not_acquired, too_late
 from redlock_fast._locking.waiting.contend import check_deadlock, run
 from redlock_fast._locking.waiting.waiter import Waiter
-from redlock_fast._protocol.commands import ACQUIRE
-from redlock_fast._protocol.round import Round, new_round
-from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO, YES
+from redlock_fast._protocol.round.round import Round, new_round
+from redlock_fast._protocol.round.rules import FOREVER, MIN_PAUSE_NS, NO, YES
+from redlock_fast._protocol.wire.commands import ACQUIRE
 from redlock_fast.errors import NoQuorum
 
 

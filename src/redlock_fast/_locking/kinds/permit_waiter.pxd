@@ -3,7 +3,7 @@ from redlock_fast._locking.waiting.polls cimport looks_free
 from redlock_fast._locking.waiting.releases cimport ReleaseWatch
 from redlock_fast._locking.waiting.wait_queue cimport WaitQueue
 from redlock_fast._locking.waiting.waiter cimport Waiter
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.round.round cimport Round
 
 
 cdef class PermitWaiter(Waiter):

@@ -17,9 +17,9 @@ from redlock_fast._locking.waiting.position import AT_ONCE
 from redlock_fast._locking.waiting.releases import ReleaseWatch
 from redlock_fast._locking.waiting.wait_queue import WaitQueue
 from redlock_fast._locking.waiting.waiter import Waiter
-from redlock_fast._protocol.commands import LOCKED, PEEK
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, NS_PER_MS, YES
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, NO, NO_QUORUM, NS_PER_MS, YES
+from redlock_fast._protocol.wire.commands import LOCKED, PEEK
 
 SUFFIX: Final = b":permit:%d"
 # A caller that cannot wait gives up after losing the race for this many free permits.

@@ -8,9 +8,9 @@ from redlock_fast._locking.recorder cimport Recorder
 from redlock_fast._locking.renewal.expiry cimport Expiry, new_expiry
 from redlock_fast._locking.renewal.schedule cimport Schedule
 from redlock_fast._locking.request cimport Settings
-from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.round cimport Round
-from redlock_fast._protocol.rules cimport is_quorum, ns_of
+from redlock_fast._protocol.engine.engine cimport Engine
+from redlock_fast._protocol.round.round cimport Round
+from redlock_fast._protocol.round.rules cimport is_quorum, ns_of
 
 # Imported constants, as C values.
 cdef int64_t FOREVER, NATIVE_RENEW_SHARE

@@ -18,10 +18,10 @@ from redlock_fast._locking.recorder import Recorder
 from redlock_fast._locking.renewal.expiry import Expiry, new_expiry
 from redlock_fast._locking.renewal.schedule import Schedule
 from redlock_fast._locking.request import Settings
-from redlock_fast._protocol.commands import RENEW
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NATIVE_RENEW_SHARE, is_quorum, ns_of
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, NATIVE_RENEW_SHARE, is_quorum, ns_of
+from redlock_fast._protocol.wire.commands import RENEW
 
 
 @cython.no_gc_clear  # the finalizer of a lock in the same garbage cycle still uses this object

@@ -1,9 +1,9 @@
 cimport cython
 from libc.stdint cimport int64_t, uint32_t
 
-from redlock_fast._protocol.renewal_handle cimport RenewalHandle
-from redlock_fast._protocol.round cimport Round
-from redlock_fast._protocol.rules cimport drift_ns, ns_of
+from redlock_fast._protocol.round.renewal_handle cimport RenewalHandle
+from redlock_fast._protocol.round.round cimport Round
+from redlock_fast._protocol.round.rules cimport drift_ns, ns_of
 
 cdef int64_t FOREVER
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import cython
 
 from redlock_fast._locking.plan import Wait
-from redlock_fast._protocol.renewal_handle import RenewalHandle
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, drift_ns, ns_of
+from redlock_fast._protocol.round.renewal_handle import RenewalHandle
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, drift_ns, ns_of
 
 
 # `KeyRepair` and `Expiry` need no GC tracking: only a `Hold`, itself untracked, refers to them.

@@ -7,7 +7,7 @@ from redlock_fast._locking.plan cimport Wait
 from redlock_fast._locking.renewal.expiry cimport Expiry
 from redlock_fast._locking.renewal.turns cimport end_turn, queue_turn_first, has_turn, queue_turn
 from redlock_fast._locking.session cimport Session
-from redlock_fast._protocol.round cimport Round, new_round, single_round
+from redlock_fast._protocol.round.round cimport Round, new_round, single_round
 
 cdef int64_t FOREVER
 cdef int SLICE, YES, NO

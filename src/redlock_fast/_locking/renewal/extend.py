@@ -28,9 +28,9 @@ from redlock_fast._locking.renewal.turns import (
 )
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import log_lock, may_warn, no_quorum
-from redlock_fast._protocol.commands import RENEW
-from redlock_fast._protocol.round import Round, new_round, single_round
-from redlock_fast._protocol.rules import FOREVER, NO, YES
+from redlock_fast._protocol.round.round import Round, new_round, single_round
+from redlock_fast._protocol.round.rules import FOREVER, NO, YES
+from redlock_fast._protocol.wire.commands import RENEW
 
 _CAPPED: Final = (
     "was extended, but not for the whole ttl: a shorter extension was lost with its connection, "

@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from redlock_fast._locking.plan import AnyRound, Plan, Wait
-from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, UNDECIDED
+from redlock_fast._protocol.engine.engine import Engine
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, UNDECIDED
 
 
 class Jobs:

@@ -9,7 +9,7 @@ from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.renewal.renewals import Renewals
 from redlock_fast._locking.renewal.repair_plans import complete_grants
 from redlock_fast._locking.session import Session
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS
+from redlock_fast._protocol.round.rules import FOREVER, NS_PER_MS
 
 # When to recheck the fence counters: a master may report a lost one after the round has ended.
 _RESTORE_AGAIN_NS: Final = 250 * NS_PER_MS

@@ -3,7 +3,7 @@ from libc.stdint cimport int64_t
 from redlock_fast._locking.renewal.expiry cimport Expiry
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.session cimport Session
-from redlock_fast._protocol.rules cimport ns_of
+from redlock_fast._protocol.round.rules cimport ns_of
 
 cdef int64_t _GAIN
 

@@ -18,7 +18,7 @@ from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.renewal.extend import renew
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.session import Session
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, ns_of
+from redlock_fast._protocol.round.rules import FOREVER, NS_PER_MS, ns_of
 
 # The most locks in one renewal batch, so that other callers' commands are not delayed for long.
 MAX_BATCH: Final = 128

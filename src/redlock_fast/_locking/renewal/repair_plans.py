@@ -8,8 +8,8 @@ from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import STRAY_NS, Plan
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.session import Session
-from redlock_fast._protocol.round import new_round
-from redlock_fast._protocol.rules import FOREVER, NO, YES, is_quorum
+from redlock_fast._protocol.round.round import new_round
+from redlock_fast._protocol.round.rules import FOREVER, NO, YES, is_quorum
 
 # The most locks in one query, so that other callers' commands are not delayed for long.
 _MAX_BATCH: Final = 128

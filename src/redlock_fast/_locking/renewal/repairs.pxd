@@ -3,7 +3,7 @@ from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.renewal.expiry cimport Expiry, KeyRepair
-from redlock_fast._protocol.round cimport Round, single_round
+from redlock_fast._protocol.round.round cimport Round, single_round
 
 cdef int64_t FOREVER, NS_PER_MS, _PERIOD_NS, _MAX_AGE_NS, _MAX_LOCKS, _MAX_PER_PERIOD
 cdef object HELD

@@ -14,8 +14,8 @@ import cython
 
 from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.renewal.expiry import Expiry
-from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS
+from redlock_fast._protocol.round.round import Round, single_round
+from redlock_fast._protocol.round.rules import FOREVER, NS_PER_MS
 
 # The delay before a key repair; most locks are released sooner. It must exceed the time in which a
 # lock can be handed over, because the next holder would not know where the key was repaired.

@@ -3,8 +3,8 @@ from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._locking.renewal.expiry cimport Expiry, KeyRepair
 from redlock_fast._locking.hold cimport Hold
-from redlock_fast._protocol.round cimport Round
-from redlock_fast._protocol.rules cimport ns_of
+from redlock_fast._protocol.round.round cimport Round
+from redlock_fast._protocol.round.rules cimport ns_of
 
 cdef int64_t FOREVER, RENEW_SHARE, _EARLY, _REPAIR_NS
 cdef uint32_t ALL_MASTERS

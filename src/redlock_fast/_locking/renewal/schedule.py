@@ -18,7 +18,7 @@ import cython
 from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.renewal.expiry import Expiry
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, RENEW_SHARE, ns_of
+from redlock_fast._protocol.round.rules import FOREVER, NS_PER_MS, RENEW_SHARE, ns_of
 
 # A renewal may run early by up to ttl / `_EARLY`, to share a batch with other renewals.
 _EARLY: Final = 48

@@ -13,8 +13,8 @@ from redlock_fast._locking.split_vote import retry_split
 from redlock_fast._locking.telemetry import log_lock, may_warn, shown
 from redlock_fast._locking.waiting.waiter import Waiter
 from redlock_fast._platform.identity import current_owner
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NO, YES
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, NO, YES
 
 
 def contend(

@@ -5,7 +5,7 @@ from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._locking.waiting.wait_queue cimport QueueEntry
-from redlock_fast._protocol.round cimport Round, new_round
+from redlock_fast._protocol.round.round cimport Round, new_round
 
 cdef object HELD
 

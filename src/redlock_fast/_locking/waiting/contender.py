@@ -12,9 +12,9 @@ from redlock_fast._locking.plan import ALL_MASTERS, Plan
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.waiting.wait_queue import QueueEntry
-from redlock_fast._protocol.commands import NUMBER
-from redlock_fast._protocol.round import Round, new_round
+from redlock_fast._protocol.round.round import Round, new_round
 from redlock_fast._protocol.scripts import QUEUE, WRITERS_ONLY
+from redlock_fast._protocol.wire.commands import NUMBER
 
 
 class Contender(QueueEntry):

@@ -3,8 +3,8 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.waiting.position cimport Position
-from redlock_fast._protocol.round cimport Round
-from redlock_fast._protocol.rules cimport is_quorum
+from redlock_fast._protocol.round.round cimport Round
+from redlock_fast._protocol.round.rules cimport is_quorum
 
 cdef int64_t FOREVER, MIN_PAUSE_NS
 

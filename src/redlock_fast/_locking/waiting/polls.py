@@ -7,8 +7,8 @@ from typing import Final
 
 from redlock_fast._locking.request import PERMIT, Request
 from redlock_fast._locking.waiting.position import AT_ONCE, FAILED, FIRST, STAY_NS, Position
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO, NS_PER_MS, YES, is_quorum
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, MIN_PAUSE_NS, NO, NS_PER_MS, YES, is_quorum
 
 # A waiter that may back off pauses for its wait so far divided by `POLL_SHARE`, but for at most
 # `POLL_NS`.

@@ -18,7 +18,7 @@ from redlock_fast._locking.waiting.states import (
     awaits_queue,
 )
 from redlock_fast._locking.waiting.wait_queue import WaitQueue
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 
 
 def describe(caller: Contender, queue: WaitQueue, state: WaiterState, now: int) -> str:

@@ -9,7 +9,7 @@ from typing import Final
 from redlock_fast._locking.waiting.contender import Contender
 from redlock_fast._locking.waiting.position import FAILED
 from redlock_fast._locking.waiting.wait_queue import WaitQueue
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.round.rules import FOREVER
 
 
 class WaiterState(Enum):

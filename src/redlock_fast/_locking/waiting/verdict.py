@@ -18,9 +18,9 @@ from redlock_fast._locking.waiting.contender import Contender
 from redlock_fast._locking.waiting.position import BEHIND, FAILED, FIRST, Position
 from redlock_fast._locking.waiting.releases import ReleaseWatch
 from redlock_fast._locking.waiting.wait_queue import WaitQueue
-from redlock_fast._protocol.commands import LOCKED
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import MIN_PAUSE_NS, NS_PER_MS, YES
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import MIN_PAUSE_NS, NS_PER_MS, YES
+from redlock_fast._protocol.wire.commands import LOCKED
 
 # How long a fair caller that has timed out still waits for earlier local callers to get a reply.
 _GRACE_NS: Final = 100 * NS_PER_MS

@@ -14,8 +14,8 @@ from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import log_lock, may_warn, shown, warn
 from redlock_fast._platform import log
-from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.round.rules import FOREVER, NS_PER_MS
 from redlock_fast.errors import NoQuorum
 
 LONG_WAIT_NS: Final = 60_000 * NS_PER_MS

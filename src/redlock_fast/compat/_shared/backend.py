@@ -8,7 +8,7 @@ from typing import TypeAlias
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._api.lock import BaseLock
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.round.rules import NS_PER_MS
 
 Name: TypeAlias = str | bytes
 Token: TypeAlias = str | bytes

@@ -20,8 +20,9 @@ from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._platform.entropy import draw_tokens
-from redlock_fast._protocol import rules, scripts
-from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol import scripts
+from redlock_fast._protocol.round import rules
+from redlock_fast._protocol.round.rules import NS_PER_MS
 from redlock_fast._protocol.scripts.loader import Loader
 from redlock_fast.compat._shared.backend import Grant, Name, Token
 from redlock_fast.compat._shared.commands import run_script, set_if_free

@@ -14,7 +14,7 @@ from weakref import ref
 from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast._config.values import Secret
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.rules import BACKOFF_LAST_NS
+from redlock_fast._protocol.round.rules import BACKOFF_LAST_NS
 
 __all__ = ["PoolLogin", "options_of"]
 

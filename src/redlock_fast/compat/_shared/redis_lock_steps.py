@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.round.rules import NS_PER_MS
 from redlock_fast.compat._shared import native, releases
 from redlock_fast.compat._shared.native import acquire, is_adopted
 from redlock_fast.compat._shared.redis_lock_state import (

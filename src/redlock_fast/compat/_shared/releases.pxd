@@ -1,4 +1,4 @@
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.round.round cimport Round
 from redlock_fast.compat._shared.keep_alive cimport forget
 from redlock_fast.compat._shared.native cimport client_of, is_open, release_round
 

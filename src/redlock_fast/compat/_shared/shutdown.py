@@ -10,7 +10,7 @@ from sys import is_finalizing
 from redlock_fast import asyncio as aio
 from redlock_fast import client as sync
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.rules import NS_PER_MS, quorum
+from redlock_fast._protocol.round.rules import NS_PER_MS, quorum
 from redlock_fast._protocol.timeouts import PATIENCE_MS
 from redlock_fast.compat._shared.native import Client, session_of
 

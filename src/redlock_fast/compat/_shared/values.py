@@ -13,7 +13,7 @@ from types import CoroutineType
 from typing import Any
 
 from redlock_fast._api.arguments import Milliseconds
-from redlock_fast._protocol.rules import MAX_MS
+from redlock_fast._protocol.round.rules import MAX_MS
 
 __all__ = [
     "MAX_COUNT",

@@ -24,21 +24,23 @@ from libc.stdint cimport uint64_t
 from redlock_fast._platform.clock cimport FOREVER, NEVER
 from redlock_fast._platform.forks cimport process_now
 from redlock_fast._platform.step_log cimport is_on, note
-from redlock_fast._protocol.commands cimport COUNTER
-from redlock_fast._protocol.connection cimport CONNECTING, ENDED, HANDSHAKE, READY, replies_due
-from redlock_fast._protocol.node cimport AVAILABLE, SOON, Shared, is_ready, is_suspect
-from redlock_fast._protocol.round cimport (
+from redlock_fast._protocol.wire.commands cimport COUNTER
+from redlock_fast._protocol.connection.connection cimport (
+    CONNECTING, ENDED, HANDSHAKE, READY, replies_due,
+)
+from redlock_fast._protocol.node.node cimport AVAILABLE, SOON, Shared, is_ready, is_suspect
+from redlock_fast._protocol.round.round cimport (
     ABANDONED, BY_VOTES, CUT_SHORT, MAX_MASTERS, SILENT_QUORUM, TIMED_OUT, Ending, deletes_of,
     move_before, unlink,
 )
-from redlock_fast._protocol.rules cimport is_quorum
-from redlock_fast._protocol.timer cimport (
+from redlock_fast._protocol.round.rules cimport is_quorum
+from redlock_fast._protocol.round.timer cimport (
     Timer, patience_of, postpone_timer, restart_timer, spend_patience,
 )
-from redlock_fast._protocol.topology cimport Master, node_of, parks_commands
-from redlock_fast._protocol.wire cimport buf_free
+from redlock_fast._protocol.topology.topology cimport Master, node_of, parks_commands
+from redlock_fast._protocol.wire.wire cimport buf_free
 
-from redlock_fast._protocol import rules
+from redlock_fast._protocol.round import rules
 
 include "connect_waits.pxi"
 include "overdue.pxi"

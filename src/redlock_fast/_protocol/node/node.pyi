@@ -1,9 +1,9 @@
 from collections import deque
 from typing import Any, final
 
-from redlock_fast._protocol.connection import Connection
-from redlock_fast._protocol.dial import Locator
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.connection.connection import Connection
+from redlock_fast._protocol.connection.dial import Locator
+from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.stats import NodeStats
 
 @final

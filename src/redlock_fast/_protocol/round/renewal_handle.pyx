@@ -10,8 +10,8 @@ cimport cython
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memset
 
-from redlock_fast._protocol.commands cimport EXTEND, call_of, row_of
-from redlock_fast._protocol.wire cimport BULK_ROOM, buf_put, put_bulk, put_number
+from redlock_fast._protocol.wire.commands cimport EXTEND, call_of, row_of
+from redlock_fast._protocol.wire.wire cimport BULK_ROOM, buf_put, put_bulk, put_number
 
 
 cdef class RenewalHandle:

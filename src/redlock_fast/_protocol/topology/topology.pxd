@@ -2,11 +2,11 @@
 
 from libc.stdint cimport int64_t, uint32_t
 
-from redlock_fast._protocol.connection cimport Connection
-from redlock_fast._protocol.renewal_handle cimport Lease
-from redlock_fast._protocol.node cimport Node, Shared
-from redlock_fast._protocol.round cimport MAX_MASTERS, Round
-from redlock_fast._protocol.wire cimport Buf
+from redlock_fast._protocol.connection.connection cimport Connection
+from redlock_fast._protocol.round.renewal_handle cimport Lease
+from redlock_fast._protocol.node.node cimport Node, Shared
+from redlock_fast._protocol.round.round cimport MAX_MASTERS, Round
+from redlock_fast._protocol.wire.wire cimport Buf
 
 cdef enum:
     MAX_NODES = 256     # per client, including the primaries of its Clusters

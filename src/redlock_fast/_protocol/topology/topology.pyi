@@ -2,9 +2,9 @@ from collections.abc import Callable
 from typing import Any, final
 
 from redlock_fast._config.masters import MasterOptions, Place
-from redlock_fast._protocol.connection import Connection
-from redlock_fast._protocol.dial import LookupRequest, LookupResult
-from redlock_fast._protocol.node import Node
+from redlock_fast._protocol.connection.connection import Connection
+from redlock_fast._protocol.connection.dial import LookupRequest, LookupResult
+from redlock_fast._protocol.node.node import Node
 
 class Master:
     index: int

@@ -10,7 +10,7 @@ signal handlers. If one raises, the state of the session is unknown, and the con
 import os
 
 from redlock_fast._platform cimport openssl
-from redlock_fast._protocol.wire cimport buf_free, buf_put
+from redlock_fast._protocol.wire.wire cimport buf_free, buf_put
 
 from redlock_fast._config.values import is_true
 

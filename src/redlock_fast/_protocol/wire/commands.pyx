@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 cimport cython
 
-from redlock_fast._protocol.wire cimport buf_put, put_command
+from redlock_fast._protocol.wire.wire cimport buf_put, put_command
 
 from redlock_fast._protocol import scripts
 

@@ -3,16 +3,16 @@
 from cpython.object cimport PyObject
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
-from redlock_fast._protocol.commands cimport SCRIPTS, Meaning
-from redlock_fast._protocol.dial cimport Dial, Locator, View
-from redlock_fast._protocol.handshake cimport Handshake
-from redlock_fast._protocol.latency cimport Latency
-from redlock_fast._protocol.renewal_handle cimport Lease
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.wire.commands cimport SCRIPTS, Meaning
+from redlock_fast._protocol.connection.dial cimport Dial, Locator, View
+from redlock_fast._protocol.connection.handshake cimport Handshake
+from redlock_fast._protocol.connection.latency cimport Latency
+from redlock_fast._protocol.round.renewal_handle cimport Lease
+from redlock_fast._protocol.round.round cimport Round
 from redlock_fast._protocol.stats cimport NodeStats
 from redlock_fast._protocol.timeouts cimport Timeouts
-from redlock_fast._protocol.tls_stream cimport TlsStream
-from redlock_fast._protocol.wire cimport Buf, Replies, Reply
+from redlock_fast._protocol.connection.tls_stream cimport TlsStream
+from redlock_fast._protocol.wire.wire cimport Buf, Replies, Reply
 
 cdef enum State:        # `FOLLOWS` in connection.pyx lists the allowed transitions
     ENDED = 0           # the reactor must close the socket

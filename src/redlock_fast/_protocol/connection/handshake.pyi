@@ -2,7 +2,7 @@ from collections.abc import Callable
 from typing import NamedTuple, final
 
 from redlock_fast._config.masters import MasterOptions
-from redlock_fast._protocol.dial import Dial
+from redlock_fast._protocol.connection.dial import Dial
 
 FIELDS: frozenset[bytes]
 TEMPORARY_ERRORS: frozenset[str]

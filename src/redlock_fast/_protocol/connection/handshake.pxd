@@ -2,8 +2,8 @@
 
 from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.dial cimport Dial
-from redlock_fast._protocol.wire cimport Buf, Replies, Reply
+from redlock_fast._protocol.connection.dial cimport Dial
+from redlock_fast._protocol.wire.wire cimport Buf, Replies, Reply
 
 cdef enum StepId:   # the keys of `STEPS`
     AUTH

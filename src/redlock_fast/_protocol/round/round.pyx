@@ -38,15 +38,15 @@ from libc.stdlib cimport calloc, free
 
 from redlock_fast._platform.clock cimport NEVER
 from redlock_fast._platform.step_log cimport quoted
-from redlock_fast._protocol.commands cimport (
+from redlock_fast._protocol.wire.commands cimport (
     FAIL, NO, NO_SCRIPT, NOTHING, UNASKED, YES, call_of, meaning_of, row_of,
 )
-from redlock_fast._protocol.delete_result cimport absent_before
-from redlock_fast._protocol.rules cimport acquire_verdict, holder_verdict, is_quorum, quorum
-from redlock_fast._protocol.wire cimport INTEGER, OK, put_script, put_set
+from redlock_fast._protocol.round.delete_result cimport absent_before
+from redlock_fast._protocol.round.rules cimport acquire_verdict, holder_verdict, is_quorum, quorum
+from redlock_fast._protocol.wire.wire cimport INTEGER, OK, put_script, put_set
 
-from redlock_fast._protocol import rules
-from redlock_fast._protocol.commands import COMMANDS
+from redlock_fast._protocol.round import rules
+from redlock_fast._protocol.wire.commands import COMMANDS
 
 cdef enum:
     UNDECIDED = 0       # equals `rules.UNDECIDED`, so a zeroed `Tally` is undecided

@@ -13,20 +13,20 @@ from libc.limits cimport INT_MAX
 from libc.stdint cimport uint64_t
 
 from redlock_fast._platform.clock cimport FOREVER, NEVER
-from redlock_fast._protocol.commands cimport FAIL, OURS
-from redlock_fast._protocol.connection cimport (
+from redlock_fast._protocol.wire.commands cimport FAIL, OURS
+from redlock_fast._protocol.connection.connection cimport (
     CONNECTING, ENDED, ERROR_REPLY, HANDSHAKE, KILLED, NOT_DIALLED, NOTHING, SERVED,
     UNSURE, Pipeline, Result, Ticket, enqueue, is_silent, replies_due, replies_of, ticket_at,
 )
-from redlock_fast._protocol.dial cimport VIEW_MS
-from redlock_fast._protocol.renewal_handle cimport key_and_token
-from redlock_fast._protocol.round cimport SILENT_QUORUM
+from redlock_fast._protocol.connection.dial cimport VIEW_MS
+from redlock_fast._protocol.round.renewal_handle cimport key_and_token
+from redlock_fast._protocol.round.round cimport SILENT_QUORUM
 from redlock_fast._protocol.stats cimport read_times
-from redlock_fast._protocol.wire cimport Buf, buf_free
+from redlock_fast._protocol.wire.wire cimport Buf, buf_free
 
-from redlock_fast._protocol import rules
-from redlock_fast._protocol.handshake import CONFIG as _CONFIG
-from redlock_fast._protocol.handshake import TEMPORARY_ERRORS as _PASSING
+from redlock_fast._protocol.round import rules
+from redlock_fast._protocol.connection.handshake import CONFIG as _CONFIG
+from redlock_fast._protocol.connection.handshake import TEMPORARY_ERRORS as _PASSING
 from redlock_fast._protocol.scripts import TOKEN_LENGTH
 
 include "quarantine.pxi"

@@ -2,13 +2,13 @@
 
 from libc.stdint cimport int64_t, uint32_t
 
-from redlock_fast._protocol.connection cimport Connection
-from redlock_fast._protocol.node cimport Node, Quarantine
-from redlock_fast._protocol.round cimport Link, Round
+from redlock_fast._protocol.connection.connection cimport Connection
+from redlock_fast._protocol.node.node cimport Node, Quarantine
+from redlock_fast._protocol.round.round cimport Link, Round
 from redlock_fast._protocol.stats cimport Counters
 from redlock_fast._protocol.timeouts cimport Timeouts
-from redlock_fast._protocol.topology cimport MAX_NODES, Chunk, Topology
-from redlock_fast._protocol.wire cimport Replies
+from redlock_fast._protocol.topology.topology cimport MAX_NODES, Chunk, Topology
+from redlock_fast._protocol.wire.wire cimport Replies
 
 cdef struct Fed:        # a connection whose received bytes wait for `parse_fed`
     void* connection    # a borrowed reference

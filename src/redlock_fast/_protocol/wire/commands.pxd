@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.wire cimport INTEGER, NIL, OK, Buf, Reply
+from redlock_fast._protocol.wire.wire cimport INTEGER, NIL, OK, Buf, Reply
 
 cdef enum CommandId:
     ACQUIRE = 1     # SET NX PX

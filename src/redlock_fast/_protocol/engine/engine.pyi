@@ -2,12 +2,12 @@ from collections.abc import Callable, Sequence
 from typing import final
 
 from redlock_fast._config.masters import MasterOptions
-from redlock_fast._protocol.connection import Connection
-from redlock_fast._protocol.node import Quarantine
-from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.connection.connection import Connection
+from redlock_fast._protocol.node.node import Quarantine
+from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.stats import Counters
 from redlock_fast._protocol.timeouts import Timeouts
-from redlock_fast._protocol.topology import Topology
+from redlock_fast._protocol.topology.topology import Topology
 
 @final
 class ConnectWaits: ...

@@ -2,7 +2,7 @@
 
 from redlock_fast._platform.openssl cimport SSL
 from redlock_fast._platform.threads cimport ClientLock
-from redlock_fast._protocol.wire cimport Buf
+from redlock_fast._protocol.wire.wire cimport Buf
 
 cdef tuple describe_native_failure(int failure, unsigned long code)
 

@@ -2,15 +2,15 @@
 
 from libc.stdint cimport int64_t, uint32_t
 
-from redlock_fast._protocol.connection cimport (
+from redlock_fast._protocol.connection.connection cimport (
     MAX_IN_FLIGHT, MAX_UNSENT, READY, Connection, Progress, load_of,
 )
-from redlock_fast._protocol.dial cimport Dial, Locator
-from redlock_fast._protocol.handshake cimport Handshake
-from redlock_fast._protocol.round cimport MAX_MASTERS, Round
+from redlock_fast._protocol.connection.dial cimport Dial, Locator
+from redlock_fast._protocol.connection.handshake cimport Handshake
+from redlock_fast._protocol.round.round cimport MAX_MASTERS, Round
 from redlock_fast._protocol.stats cimport NodeStats
 from redlock_fast._protocol.timeouts cimport Timeouts
-from redlock_fast._protocol.wire cimport Replies
+from redlock_fast._protocol.wire.wire cimport Replies
 
 cdef enum Readiness:
     UNAVAILABLE = 0

@@ -10,13 +10,13 @@ from collections import namedtuple
 
 cimport cython
 
-from redlock_fast._protocol.slots cimport members_of
-from redlock_fast._protocol.wire cimport ERROR, INTEGER, OK, STATUS
+from redlock_fast._protocol.wire.slots cimport members_of
+from redlock_fast._protocol.wire.wire cimport ERROR, INTEGER, OK, STATUS
 
 import hiredis
 
 from redlock_fast._protocol import scripts
-from redlock_fast._protocol.wire import error_reason as _error_reason
+from redlock_fast._protocol.wire.wire import error_reason as _error_reason
 
 cdef enum:
     MAX_INFO = 64 * 1024        # bytes of the reply to INFO

@@ -10,24 +10,24 @@ from collections import deque
 cimport cython
 
 from redlock_fast._platform.clock cimport FOREVER, NEVER
-from redlock_fast._protocol.commands cimport OWNED
-from redlock_fast._protocol.connection cimport (
+from redlock_fast._protocol.wire.commands cimport OWNED
+from redlock_fast._protocol.connection.connection cimport (
     CONNECTING, ENDED, MAX_IN_FLIGHT, MAX_UNSENT, READY, enqueue, is_silent, load_of,
 )
-from redlock_fast._protocol.dial cimport (
+from redlock_fast._protocol.connection.dial cimport (
     VIEW_MS, LookupResult, Locator, LookupRequest, View, may_move,
 )
-from redlock_fast._protocol.node cimport (
+from redlock_fast._protocol.node.node cimport (
     AVAILABLE, SOON, UNAVAILABLE, Doubts, Health, PendingDeletes, is_ready, is_suspect, stats_row,
     takes,
 )
-from redlock_fast._protocol.round cimport BY_VOTES, CHUNK, CHUNK_BYTES, Part, is_open
-from redlock_fast._protocol.rules cimport is_quorum
-from redlock_fast._protocol.slots cimport SLOTS, is_same_cluster, slot_of
+from redlock_fast._protocol.round.round cimport BY_VOTES, CHUNK, CHUNK_BYTES, Part, is_open
+from redlock_fast._protocol.round.rules cimport is_quorum
+from redlock_fast._protocol.wire.slots cimport SLOTS, is_same_cluster, slot_of
 from redlock_fast._protocol.stats cimport NodeStats
-from redlock_fast._protocol.wire cimport buf_free
+from redlock_fast._protocol.wire.wire cimport buf_free
 
-from redlock_fast._protocol import rules
+from redlock_fast._protocol.round import rules
 from redlock_fast.errors import ConfigurationError
 
 cdef str NO_REPLY = "no answer in time"

@@ -2,9 +2,9 @@ from collections.abc import Mapping
 from typing import final
 
 from redlock_fast._config.masters import Endpoint, MasterOptions, Place
-from redlock_fast._protocol.dial import Dial, Locator
-from redlock_fast._protocol.handshake import Handshake
-from redlock_fast._protocol.tls_stream import TlsStream
+from redlock_fast._protocol.connection.dial import Dial, Locator
+from redlock_fast._protocol.connection.handshake import Handshake
+from redlock_fast._protocol.connection.tls_stream import TlsStream
 
 FOLLOWS: Mapping[int, tuple[int, ...]]
 

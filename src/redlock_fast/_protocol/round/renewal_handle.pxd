@@ -2,8 +2,8 @@
 
 from libc.stdint cimport int64_t, uint32_t
 
-from redlock_fast._protocol.commands cimport Row
-from redlock_fast._protocol.wire cimport Buf
+from redlock_fast._protocol.wire.commands cimport Row
+from redlock_fast._protocol.wire.wire cimport Buf
 
 cdef struct Lease:
     int refs            # references: the native renewer's, and one for each command in flight

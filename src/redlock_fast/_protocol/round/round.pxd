@@ -2,10 +2,10 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t
 
-from redlock_fast._protocol.commands cimport OURS, TROUBLE, WANTED, Meaning, Outcome, Row, Vote
-from redlock_fast._protocol.delete_result cimport DeleteResult
-from redlock_fast._protocol.timer cimport Timer
-from redlock_fast._protocol.wire cimport Buf
+from redlock_fast._protocol.wire.commands cimport OURS, TROUBLE, WANTED, Meaning, Outcome, Row, Vote
+from redlock_fast._protocol.round.delete_result cimport DeleteResult
+from redlock_fast._protocol.round.timer cimport Timer
+from redlock_fast._protocol.wire.wire cimport Buf
 
 cdef enum:
     MAX_MASTERS = 32

@@ -14,29 +14,29 @@ from libc.limits cimport INT_MAX
 from libc.stdlib cimport free, realloc
 from libc.string cimport memmove, memset
 
-from redlock_fast._protocol.commands cimport (
+from redlock_fast._protocol.wire.commands cimport (
     NO_NUMSUB, NO_SCRIPT, PUBLISH_ALWAYS, PUBLISH_DENIED, PUBLISH_FAILED, PUBLISH_NEVER, RETOKEN,
     SIGNAL, YES, call_of, load_command, meaning_of,
 )
-from redlock_fast._protocol.delete_result cimport note_delete_reply, note_lost_reply
-from redlock_fast._protocol.dial cimport LookupResult, may_move
-from redlock_fast._protocol.handshake cimport (
+from redlock_fast._protocol.round.delete_result cimport note_delete_reply, note_lost_reply
+from redlock_fast._protocol.connection.dial cimport LookupResult, may_move
+from redlock_fast._protocol.connection.handshake cimport (
     ASKING, CLUSTER_SLOTS, INFO, KILL, LOAD, NEW_LOGIN, auth_command,
 )
-from redlock_fast._protocol.latency cimport (
+from redlock_fast._protocol.connection.latency cimport (
     adapt_to_reply, end_connecting, time_connect_step, time_handshake_reply,
 )
-from redlock_fast._protocol.renewal_handle cimport drop_lease, is_lease_of, put_renewal
-from redlock_fast._protocol.round cimport Part, is_open, set_outcome
+from redlock_fast._protocol.round.renewal_handle cimport drop_lease, is_lease_of, put_renewal
+from redlock_fast._protocol.round.round cimport Part, is_open, set_outcome
 from redlock_fast._protocol.stats cimport time_reply
-from redlock_fast._protocol.timer cimport restart_timer
-from redlock_fast._protocol.wire cimport (
+from redlock_fast._protocol.round.timer cimport restart_timer
+from redlock_fast._protocol.wire.wire cimport (
     ERROR, INTEGER, MALFORMED, STATUS, buf_free, buf_put, buf_replace, is_invalid_prefix,
     describe_invalid, put_bulk, put_command, put_length, put_number,
 )
 
-from redlock_fast._protocol.handshake import STEPS as _STEPS
-from redlock_fast._protocol.probe import probe_hello
+from redlock_fast._protocol.connection.handshake import STEPS as _STEPS
+from redlock_fast._protocol.connection.probe import probe_hello
 
 include "framing.pxi"
 include "tickets.pxi"

@@ -1,0 +1,1 @@
+"""One command to all masters: its votes, its time limits and the rules for its verdict."""

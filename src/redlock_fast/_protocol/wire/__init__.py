@@ -1,0 +1,1 @@
+"""The bytes of commands and replies, and what each reply means."""
