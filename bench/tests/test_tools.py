@@ -549,7 +549,7 @@ fl=(1) ceval.c
 fn=(1) eval
 10 100
 +2 20
-cob=(2) /src/redlock_fast/_io/reactor.cpython-311-x86_64-linux-gnu.so
+cob=(2) /src/redlock_fast/_io/reactor/reactor.cpython-311-x86_64-linux-gnu.so
 cfi=(2) reactor.c
 cfn=(2) run
 calls=3 7
@@ -573,6 +573,6 @@ totals: 157
 
 def test_callgrind_costs_exclude_callees():
     profile = callgrind.parse(CALLGRIND)
-    assert profile.modules == {"interpreter": 120, "redlock_fast._io.reactor": 37}
+    assert profile.modules == {"interpreter": 120, "redlock_fast._io.reactor.reactor": 37}
     assert profile.functions == {"eval": 120, "run": 37}
     assert profile.calls["PyEval_SaveThread"] == 4

@@ -67,7 +67,7 @@ def test_the_import_graph_has_no_cycle():
 
 def test_the_import_graph_includes_both_imports_and_cimports():
     graph = imports()
-    assert graph["_io.reactor"] >= {"_protocol.engine.engine", "_protocol.wire.wire"}
+    assert graph["_io.reactor.reactor"] >= {"_protocol.engine.engine", "_protocol.wire.wire"}
     assert graph["client"] >= {"_api.client", "errors"}
 
 

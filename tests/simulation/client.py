@@ -6,7 +6,7 @@ from random import Random
 from support.world import DOWN, MS, finish_ended, interrupt
 
 from redlock_fast._io.native_renewer import NativeRenewer
-from redlock_fast._io.reactor import Reactor
+from redlock_fast._io.reactor.reactor import Reactor
 from redlock_fast._locking.label import owner_field
 from redlock_fast._locking.plan import AnyRound, Driver
 from redlock_fast._locking.renewal.maintenance import maintain

@@ -8,8 +8,8 @@ import pytest
 from support.world import MS
 
 from redlock_fast._config.masters import parse_masters
-from redlock_fast._io.discovery.cluster import find_slots
-from redlock_fast._io.endpoints import LookupFailed
+from redlock_fast._io.lookups.discovery.cluster import find_slots
+from redlock_fast._io.lookups.endpoints import LookupFailed
 from redlock_fast._locking.request import Request
 from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.wire.slots import slot_of

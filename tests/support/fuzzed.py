@@ -36,7 +36,7 @@ from support.world import (
 
 from redlock_fast._config.masters import parse_masters
 from redlock_fast._io.native_renewer import NativeRenewer
-from redlock_fast._io.reactor import Reactor
+from redlock_fast._io.reactor.reactor import Reactor
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._protocol.engine.engine import Engine
 from redlock_fast._protocol.round.round import Round

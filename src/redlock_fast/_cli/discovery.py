@@ -10,10 +10,10 @@ from typing import NamedTuple
 from redlock_fast._cli.connections import LIMIT_S, peer_certificate
 from redlock_fast._cli.text import name_bytes
 from redlock_fast._config.masters import Endpoint, MasterOptions
-from redlock_fast._io.discovery.cluster import find_slots
-from redlock_fast._io.discovery.sentinel import find_primary
-from redlock_fast._io.endpoints import server_at, tls_names
-from redlock_fast._io.survey import Survey
+from redlock_fast._io.lookups.discovery.cluster import find_slots
+from redlock_fast._io.lookups.discovery.sentinel import find_primary
+from redlock_fast._io.lookups.endpoints import server_at, tls_names
+from redlock_fast._io.lookups.survey import Survey
 from redlock_fast._protocol.wire.slots import slot_of
 
 

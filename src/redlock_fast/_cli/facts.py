@@ -27,7 +27,7 @@ from redlock_fast._cli.redis_client import Client, disconnecting
 from redlock_fast._cli.replicas import replicas_of
 from redlock_fast._cli.sentinel_permissions import denied_by_sentinels
 from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_masters
-from redlock_fast._io.endpoints import LookupFailed
+from redlock_fast._io.lookups.endpoints import LookupFailed
 from redlock_fast._protocol.scripts import (
     CHANNEL,
     COUNT_KEY,

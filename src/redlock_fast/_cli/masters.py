@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from redlock_fast._cli.exit_codes import DONE, NO_QUORUM
 from redlock_fast._cli.settings import client_settings, probe_prefix
 from redlock_fast._cli.text import name_prefix
-from redlock_fast._io.endpoints import LookupFailed
+from redlock_fast._io.lookups.endpoints import LookupFailed
 from redlock_fast._protocol.round.rules import quorum
 from redlock_fast._protocol.scripts import QUARANTINE_KEY, RUN_KEY
 

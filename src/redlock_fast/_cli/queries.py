@@ -15,7 +15,7 @@ from redlock_fast._cli.error_texts import cause_of
 from redlock_fast._cli.redis_client import Client, disconnecting
 from redlock_fast._config.masters import MasterOptions, MasterSpec, listed, parse_masters
 from redlock_fast._config.urls import group_of_url
-from redlock_fast._io.endpoints import LookupFailed
+from redlock_fast._io.lookups.endpoints import LookupFailed
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ from typing import Any
 from redlock_fast._cli.connections import LIMIT_S, inet
 from redlock_fast._cli.discovery import announced
 from redlock_fast._config.masters import Endpoint, MasterOptions
-from redlock_fast._io.endpoints import LookupFailed, server_at
-from redlock_fast._io.survey import Survey
+from redlock_fast._io.lookups.endpoints import LookupFailed, server_at
+from redlock_fast._io.lookups.survey import Survey
 
 # The host name that each replica announces beside its endpoint, if any.
 _Replicas = dict[Endpoint, str | None]

@@ -30,7 +30,7 @@ from redlock_fast._cli.queries import each
 from redlock_fast._cli.redis_client import Client, disconnecting
 from redlock_fast._cli.verdicts import TOKEN, Key
 from redlock_fast._config.masters import MasterOptions, MasterSpec
-from redlock_fast._io.endpoints import LookupFailed
+from redlock_fast._io.lookups.endpoints import LookupFailed
 from redlock_fast._protocol.scripts import QUEUE, TOKEN_LENGTH
 from redlock_fast._protocol.wire.slots import slot_of
 

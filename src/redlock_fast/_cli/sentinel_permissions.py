@@ -7,7 +7,7 @@ from functools import partial
 
 from redlock_fast._cli.connections import LIMIT_S
 from redlock_fast._config.masters import MasterOptions
-from redlock_fast._io.survey import Survey
+from redlock_fast._io.lookups.survey import Survey
 
 
 def denied_by_sentinels(group: MasterOptions) -> dict[MasterOptions, list[str]]:

@@ -11,7 +11,7 @@ from asyncio import run_coroutine_threadsafe
 from collections.abc import Callable
 from typing import Any
 
-from redlock_fast._io.endpoints import LookupFailed
+from redlock_fast._io.lookups.endpoints import LookupFailed
 from redlock_fast._protocol.connection.dial import LookupRequest
 
 

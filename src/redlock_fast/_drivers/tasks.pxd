@@ -1,7 +1,7 @@
 from libc.stdint cimport int64_t
 
 from redlock_fast._drivers.maintenance cimport MaintenanceThread
-from redlock_fast._io.asyncio_runner cimport AsyncioRunner, RoundFuture
+from redlock_fast._io.tasks.asyncio_runner cimport AsyncioRunner, RoundFuture
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport Driver
 from redlock_fast._locking.session cimport Session

@@ -2,7 +2,7 @@ from asyncio import AbstractEventLoop
 from typing import TypeVar, final
 
 from redlock_fast._drivers.maintenance import MaintenanceThread
-from redlock_fast._io.asyncio_runner import AsyncioRunner, RoundFuture
+from redlock_fast._io.tasks.asyncio_runner import AsyncioRunner, RoundFuture
 from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import Driver, Plan, Wait
 from redlock_fast._locking.request import Request

@@ -18,7 +18,7 @@ from libc.stdint cimport int64_t
 from redlock_fast._drivers.maintenance cimport LATE_NS, MaintenanceThread
 from redlock_fast._drivers.step_writer cimport wake_writer
 from redlock_fast._io.subscriber cimport Subscriber
-from redlock_fast._io.asyncio_runner cimport AsyncioRunner, RoundFuture
+from redlock_fast._io.tasks.asyncio_runner cimport AsyncioRunner, RoundFuture
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport AnyRound, Driver, Wait, advance
 from redlock_fast._locking.request cimport Request
@@ -32,8 +32,8 @@ from redlock_fast._protocol.round.round cimport Round
 from redlock_fast._drivers.cancelled import CancelledHolders, let_cancellations_spread
 from redlock_fast._drivers.connections import connecting, draining
 from redlock_fast._drivers.providers import start_providers
-from redlock_fast._io.asyncio_runner import BackgroundRounds
-from redlock_fast._io.resolver import Lifetime, LookupPools, ask
+from redlock_fast._io.tasks.asyncio_runner import BackgroundRounds
+from redlock_fast._io.lookups.resolver import Lifetime, LookupPools, ask
 from redlock_fast._locking.by_token import await_delete
 from redlock_fast._locking.waiting.contend import contend
 from redlock_fast._locking.hold import HELD

@@ -1,7 +1,7 @@
 from libc.stdint cimport int64_t
 
 from redlock_fast._drivers.maintenance cimport MaintenanceThread
-from redlock_fast._io.thread_runner cimport ThreadRunner
+from redlock_fast._io.threads.thread_runner cimport ThreadRunner
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport Driver, Wait
 from redlock_fast._locking.request cimport Request

@@ -1,7 +1,7 @@
 from typing import TypeVar, final
 
 from redlock_fast._drivers.maintenance import MaintenanceThread
-from redlock_fast._io.thread_runner import ThreadRunner
+from redlock_fast._io.threads.thread_runner import ThreadRunner
 from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import Driver, Plan, Wait
 from redlock_fast._locking.request import Request

@@ -4,7 +4,7 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._protocol.engine.engine cimport Engine
 from redlock_fast._protocol.round.renewal_handle cimport RenewalHandle, Lease
-from redlock_fast._io.reactor cimport Reactor
+from redlock_fast._io.reactor.reactor cimport Reactor
 from redlock_fast._platform.threads cimport Mutex, NativeThread, Semaphore
 
 cdef struct Entry:

@@ -1,6 +1,6 @@
 from typing import final
 
-from redlock_fast._io.reactor import Reactor
+from redlock_fast._io.reactor.reactor import Reactor
 from redlock_fast._protocol.round.renewal_handle import RenewalHandle
 
 @final

@@ -1,6 +1,6 @@
 from libc.stdint cimport int64_t, uint32_t
 
-from redlock_fast._io.reactor cimport Reactor
+from redlock_fast._io.reactor.reactor cimport Reactor
 from redlock_fast._protocol.connection.connection cimport Connection
 from redlock_fast._protocol.engine.engine cimport Engine
 

@@ -16,8 +16,8 @@ from weakref import ref
 cimport cython
 from libc.stdint cimport int64_t, uint32_t
 
-from redlock_fast._io.reactor cimport Reactor
-from redlock_fast._io.thread_runner cimport wait_for_events
+from redlock_fast._io.reactor.reactor cimport Reactor
+from redlock_fast._io.threads.thread_runner cimport wait_for_events
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.parking cimport caller_id, gevent_support, main_hub
 from redlock_fast._platform.step_log cimport is_on, note_for_client
@@ -30,8 +30,8 @@ from redlock_fast._protocol.wire.wire cimport put_command
 
 import hiredis
 
-from redlock_fast._io.headroom import has_room
-from redlock_fast._io.resolver import ask
+from redlock_fast._io.lookups.headroom import has_room
+from redlock_fast._io.lookups.resolver import ask
 from redlock_fast._io.watcher import Watcher
 from redlock_fast._platform.entropy import draw_jitter
 

@@ -18,7 +18,7 @@ from redlock_fast._platform.sockets import SELECTABLE
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-    from redlock_fast._io.reactor import SocketSet
+    from redlock_fast._io.reactor.reactor import SocketSet
 
 # How soon the thread notices that the loop was closed, or that the machine was suspended.
 _TICK_NS = 100_000_000

@@ -22,7 +22,7 @@ from support.bridge import LOOPS, Run, new_loop, ready, soon
 from support.helpers import HOUR, are_clean, eventually, keys_of, thread_count, values_of
 
 from redlock_fast import asyncio as aio
-from redlock_fast._io.asyncio_runner import RoundFuture
+from redlock_fast._io.tasks.asyncio_runner import RoundFuture
 from redlock_fast.testing import LocalMasters
 
 # More than the 256 tasks that the client resumes in one callback of the loop (`MAX_RESUMED`).

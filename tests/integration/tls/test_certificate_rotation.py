@@ -9,7 +9,7 @@ from support.helpers import HOUR, eventually
 
 from redlock_fast import NoQuorum
 from redlock_fast._config.tls_context import SharedContext
-from redlock_fast._io import resolver
+from redlock_fast._io.lookups import resolver
 
 OLD, NEW = ("email", "client@redis.example"), ("DNS", "other.example")
 

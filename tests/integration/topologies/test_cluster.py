@@ -11,7 +11,7 @@ import valkey.asyncio
 from support.helpers import HOUR, are_clean, calls_of, eventually, ms, outcomes, pair, state_of
 
 from redlock_fast import ConfigurationError, NoQuorum, Redlock
-from redlock_fast._io.discovery.cluster import find_slots
+from redlock_fast._io.lookups.discovery.cluster import find_slots
 from redlock_fast.testing import LocalCluster
 
 NAMES = [f"order:{i}" for i in range(60)]
@@ -132,7 +132,7 @@ def test_a_primary_without_slots_is_reached_by_a_redirect(cluster, make_client, 
         table = find_slots(*args, **keywords)
         return table._replace(ranges=tuple(r for r in table.ranges if r.endpoint[1] != target.port))
 
-    monkeypatch.setattr("redlock_fast._io.discovery.cluster.find_slots", without_target)
+    monkeypatch.setattr("redlock_fast._io.lookups.discovery.cluster.find_slots", without_target)
     with cluster.migrating("res") as target:
         client = make_client([cluster])
         pair(client)

@@ -12,11 +12,11 @@ import valkey.asyncio
 from support.fakes import CLOSE, RESET, SILENCE, resp
 
 from redlock_fast._config.masters import parse_masters
-from redlock_fast._io import names, survey
-from redlock_fast._io.discovery.cluster import find_slots
-from redlock_fast._io.discovery.sentinel import find_primary
-from redlock_fast._io.endpoints import LookupFailed
-from redlock_fast._io.survey import Survey
+from redlock_fast._io.lookups import names, survey
+from redlock_fast._io.lookups.discovery.cluster import find_slots
+from redlock_fast._io.lookups.discovery.sentinel import find_primary
+from redlock_fast._io.lookups.endpoints import LookupFailed
+from redlock_fast._io.lookups.survey import Survey
 
 # A `Survey` sends the queries of one discovery to the Sentinels or Cluster nodes. These have a
 # timeout of one hour, so that a test hangs if discovery waits for the timeout.

@@ -16,11 +16,11 @@ from support.tls_front import TlsFront
 
 from redlock_fast import Redlock
 from redlock_fast._config.masters import Secret, parse_masters
-from redlock_fast._io import lookup_pool
-from redlock_fast._io.discovery.cluster import find_slots
-from redlock_fast._io.discovery.sentinel import find_primary
-from redlock_fast._io.endpoints import LookupFailed
-from redlock_fast._io.survey import Survey
+from redlock_fast._io.lookups import lookup_pool
+from redlock_fast._io.lookups.discovery.cluster import find_slots
+from redlock_fast._io.lookups.discovery.sentinel import find_primary
+from redlock_fast._io.lookups.endpoints import LookupFailed
+from redlock_fast._io.lookups.survey import Survey
 
 MEMBERS = frozenset([b"a"])
 NO_ROOM = resp("connected_clients:10\r\nmaxclients:30")

@@ -5,9 +5,9 @@ from functools import partial
 
 from support.world import MS, OK, info, make_engine
 
-from redlock_fast._io.discovery import discover
-from redlock_fast._io.endpoints import LookupFailed
-from redlock_fast._io.survey import STAGGER_S, Survey
+from redlock_fast._io.lookups.discovery import discover
+from redlock_fast._io.lookups.endpoints import LookupFailed
+from redlock_fast._io.lookups.survey import STAGGER_S, Survey
 from redlock_fast._protocol import scripts
 from redlock_fast._protocol.connection.dial import LookupResult
 from redlock_fast._protocol.round.rules import FOREVER

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from redlock_fast._config.masters import MasterOptions, Place
-from redlock_fast._io.endpoints import LookupFailed, credentials_of
-from redlock_fast._io.lookup_connection import (
+from redlock_fast._io.lookups.endpoints import LookupFailed, credentials_of
+from redlock_fast._io.lookups.lookup_connection import (
     FAILURES,
     Command,
     Events,
@@ -24,8 +24,8 @@ from redlock_fast._io.lookup_connection import (
     Query,
     wait_for,
 )
-from redlock_fast._io.lookup_pool import LookupPool
-from redlock_fast._io.names import start_lookup
+from redlock_fast._io.lookups.lookup_pool import LookupPool
+from redlock_fast._io.lookups.names import start_lookup
 
 # If a server or an address is silent for this long, the next one is queried in parallel.
 STAGGER_S = 0.1

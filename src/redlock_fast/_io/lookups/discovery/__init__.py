@@ -5,11 +5,11 @@ All I/O goes through a `Survey`, which blocks; the simulator passes a substitute
 
 from __future__ import annotations
 
-from redlock_fast._io.discovery.cluster import refresh_slots
-from redlock_fast._io.discovery.sentinel import confirm_primary, find_primary
-from redlock_fast._io.endpoints import server_at, tls_names
-from redlock_fast._io.names import look_up
-from redlock_fast._io.survey import Survey
+from redlock_fast._io.lookups.discovery.cluster import refresh_slots
+from redlock_fast._io.lookups.discovery.sentinel import confirm_primary, find_primary
+from redlock_fast._io.lookups.endpoints import server_at, tls_names
+from redlock_fast._io.lookups.names import look_up
+from redlock_fast._io.lookups.survey import Survey
 from redlock_fast._protocol.connection.dial import LookupRequest, LookupResult
 
 

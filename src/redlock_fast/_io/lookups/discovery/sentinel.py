@@ -7,8 +7,8 @@ from contextlib import closing
 from typing import Any, NamedTuple
 
 from redlock_fast._config.masters import Endpoint, MasterOptions
-from redlock_fast._io.discovery.seeds import LATE_S, MALFORMED, rotated
-from redlock_fast._io.survey import STAGGER_S, Survey
+from redlock_fast._io.lookups.discovery.seeds import LATE_S, MALFORMED, rotated
+from redlock_fast._io.lookups.survey import STAGGER_S, Survey
 from redlock_fast._protocol.connection.dial import LookupRequest
 
 

@@ -1,7 +1,7 @@
 from libc.stdint cimport int64_t
 
 from redlock_fast._io.native_renewer cimport NativeRenewer
-from redlock_fast._io.reactor cimport Reactor
+from redlock_fast._io.reactor.reactor cimport Reactor
 from redlock_fast._platform.parking cimport Parker
 from redlock_fast._protocol.engine.engine cimport Engine
 from redlock_fast._protocol.round.round cimport Round

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 from redlock_fast._config.masters import MasterOptions, Place
-from redlock_fast._io.endpoints import LookupFailed, places_of
+from redlock_fast._io.lookups.endpoints import LookupFailed, places_of
 from redlock_fast._platform.forks import after_fork_in_child
 from redlock_fast._platform.pool import Workers
 from redlock_fast._platform.unpatched import original

@@ -19,10 +19,10 @@ from typing import Any
 from weakref import ref
 
 from redlock_fast._config.masters import MasterOptions
-from redlock_fast._io.discovery import discover
-from redlock_fast._io.endpoints import LookupFailed, credentials_of, places_of
-from redlock_fast._io.lookup_pool import LookupPool
-from redlock_fast._io.survey import Survey
+from redlock_fast._io.lookups.discovery import discover
+from redlock_fast._io.lookups.endpoints import LookupFailed, credentials_of, places_of
+from redlock_fast._io.lookups.lookup_pool import LookupPool
+from redlock_fast._io.lookups.survey import Survey
 from redlock_fast._platform.pool import Workers
 from redlock_fast._protocol.connection.dial import LookupRequest, LookupResult
 

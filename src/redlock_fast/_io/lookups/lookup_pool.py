@@ -19,9 +19,9 @@ from typing import Any
 import hiredis
 
 from redlock_fast._config.masters import MasterOptions, Place
-from redlock_fast._io.endpoints import LookupFailed
-from redlock_fast._io.headroom import has_room
-from redlock_fast._io.lookup_connection import (
+from redlock_fast._io.lookups.endpoints import LookupFailed
+from redlock_fast._io.lookups.headroom import has_room
+from redlock_fast._io.lookups.lookup_connection import (
     FAILURES,
     Command,
     Events,

@@ -7,8 +7,8 @@
 from cpython.ref cimport Py_XDECREF
 from libc.stdlib cimport calloc, free, malloc
 
-from redlock_fast._io.line_count cimport count_lines
-from redlock_fast._io.yield_budget cimport charge_yield
+from redlock_fast._io.reactor.line_count cimport count_lines
+from redlock_fast._io.reactor.yield_budget cimport charge_yield
 from redlock_fast._platform cimport sockets as net
 from redlock_fast._platform.threads cimport mutex_init, mutex_lock, mutex_unlock, yield_cpu
 from redlock_fast._protocol.connection.connection cimport wire_out

@@ -1,8 +1,8 @@
 from cpython.ref cimport PyObject
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
-from redlock_fast._io.line_count cimport LineCount
-from redlock_fast._io.yield_budget cimport YieldBudget
+from redlock_fast._io.reactor.line_count cimport LineCount
+from redlock_fast._io.reactor.yield_budget cimport YieldBudget
 from redlock_fast._platform.openssl cimport SSL
 from redlock_fast._platform.sockets cimport Poller, Ready
 from redlock_fast._platform.threads cimport ClientLock, Mutex

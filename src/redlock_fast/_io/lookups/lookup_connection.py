@@ -18,7 +18,7 @@ from typing import Any
 import hiredis
 
 from redlock_fast._config.masters import MasterOptions, Place, Secret
-from redlock_fast._io.endpoints import LookupFailed
+from redlock_fast._io.lookups.endpoints import LookupFailed
 from redlock_fast._platform.forks import ForkGuard
 from redlock_fast._platform.unpatched import original
 from redlock_fast._protocol.connection.probe import probe_hello

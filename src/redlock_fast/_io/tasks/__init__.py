@@ -1,0 +1,1 @@
+"""Runs the rounds of an asyncio client in its event loop."""
