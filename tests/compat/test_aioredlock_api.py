@@ -14,7 +14,7 @@ import pytest
 
 from redlock_fast import ConfigurationError, compat
 from redlock_fast.compat import aioredlock
-from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.fast_path import native
 from redlock_fast.compat.aioredlock import Aioredlock, Lock, Sentinel
 
 ONE = [("127.0.0.1", 7001)]

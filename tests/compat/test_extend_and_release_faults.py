@@ -23,7 +23,7 @@ from redlock_fast.compat import (
     redis_lock_asyncio,
     redlock_py,
 )
-from redlock_fast.compat._shared import fast, pools
+from redlock_fast.compat._shared.fast_path import fast, pools
 
 pytestmark = pytest.mark.extra
 

@@ -9,7 +9,7 @@ import redis
 from support.dropins import SINGLE, scene_of
 from support.helpers import SLACK_MS, Stopwatch, eventually
 
-from redlock_fast.compat._shared import fast, pools
+from redlock_fast.compat._shared.fast_path import fast, pools
 
 
 @pytest.fixture

@@ -38,7 +38,8 @@ from support.helpers import (
 
 from redlock_fast import ConfigurationError
 from redlock_fast.compat import pottery
-from redlock_fast.compat._shared import fast, pools, pottery_base
+from redlock_fast.compat._shared.fast_path import fast, pools
+from redlock_fast.compat._shared.several_servers import pottery_base
 from redlock_fast.compat.pottery import (
     AIORedlock,
     ExtendUnlockedLock,

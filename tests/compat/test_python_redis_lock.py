@@ -35,7 +35,7 @@ from support.helpers import (
 )
 
 from redlock_fast.compat import redis_lock
-from redlock_fast.compat._shared import redis_lock_state
+from redlock_fast.compat._shared.one_server import redis_lock_state
 from redlock_fast.compat.python_redis_lock import (
     AlreadyAcquired,
     InvalidTimeout,

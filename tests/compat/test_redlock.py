@@ -35,7 +35,7 @@ from support.helpers import (
 )
 
 from redlock_fast import ConfigurationError
-from redlock_fast.compat._shared import fast, pools
+from redlock_fast.compat._shared.fast_path import fast, pools
 from redlock_fast.compat._shared.timeouts import DEFAULT_MS
 from redlock_fast.compat.redlock import RedLock, RedLockError, RedLockFactory, ReentrantRedLock
 from redlock_fast.testing import LocalMasters

@@ -22,7 +22,7 @@ from support.helpers import run_script
 
 from redlock_fast import ConfigurationError, compat
 from redlock_fast.compat import redis_lock, redis_lock_asyncio, redlock_py
-from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.fast_path import native
 from redlock_fast.compat.redlock_py import (
     CannotObtainLock,
     Lock,

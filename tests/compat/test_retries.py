@@ -15,7 +15,7 @@ from support import dropins
 from support.dropins import SEVERAL, SINGLE, assert_chain_ends, scene_of
 from support.helpers import SLACK_MS, Stopwatch
 
-from redlock_fast.compat._shared import fast, pools
+from redlock_fast.compat._shared.fast_path import fast, pools
 from redlock_fast.testing import LocalCluster
 
 pytestmark = pytest.mark.extra

@@ -23,7 +23,7 @@ from support.helpers import (
     thread_ids,
 )
 
-from redlock_fast.compat._shared import fast, pools
+from redlock_fast.compat._shared.fast_path import fast, pools
 from redlock_fast.compat.redlock_py import Lock, Redlock
 
 pytestmark = pytest.mark.extra

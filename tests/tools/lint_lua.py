@@ -14,7 +14,8 @@ import redlock_fast
 from redlock_fast._cli import keys
 from redlock_fast._protocol import scripts
 from redlock_fast.compat import redlock
-from redlock_fast.compat._shared import direct_redlock, python_redis_lock_scripts
+from redlock_fast.compat._shared.one_server import python_redis_lock_scripts
+from redlock_fast.compat._shared.several_servers import direct_redlock
 
 PACKAGE = Path(redlock_fast.__file__).parent
 WIDTH = 100

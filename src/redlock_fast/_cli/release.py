@@ -41,7 +41,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> int:
     """Delete the lock's key on each master where it holds the given token."""
-    from redlock_fast.compat._shared.native import release_token  # accepts any token format
+    from redlock_fast.compat._shared.fast_path.native import (
+        release_token,  # accepts any token format
+    )
 
     settings = client_settings(options)
     key = name_bytes(settings.pop("prefix", "") + options.name)

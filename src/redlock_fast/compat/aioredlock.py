@@ -28,18 +28,19 @@ from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import listed
 from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol.round.rules import NS_PER_MS
-from redlock_fast.compat._shared import direct_redlock, keep_alive, native
 from redlock_fast.compat._shared.backend import Grant, Granted
-from redlock_fast.compat._shared.direct_redlock import AsyncDirect
-from redlock_fast.compat._shared.eligibility import is_client
-from redlock_fast.compat._shared.fast import AsyncFast
-from redlock_fast.compat._shared.logins import options_of
-from redlock_fast.compat._shared.masters import servers
-from redlock_fast.compat._shared.native import shown
+from redlock_fast.compat._shared.fast_path import keep_alive, native
+from redlock_fast.compat._shared.fast_path.eligibility import is_client
+from redlock_fast.compat._shared.fast_path.fast import AsyncFast
+from redlock_fast.compat._shared.fast_path.logins import options_of
+from redlock_fast.compat._shared.fast_path.native import shown
+from redlock_fast.compat._shared.fast_path.pools import why_not_plain
+from redlock_fast.compat._shared.fast_path.releases import release, stop_background
 from redlock_fast.compat._shared.old_pickles import pickled_as
 from redlock_fast.compat._shared.paths import TRACED, DropIn
-from redlock_fast.compat._shared.pools import why_not_plain
-from redlock_fast.compat._shared.releases import release, stop_background
+from redlock_fast.compat._shared.several_servers import direct_redlock
+from redlock_fast.compat._shared.several_servers.direct_redlock import AsyncDirect
+from redlock_fast.compat._shared.several_servers.masters import servers
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, retrying, timeouts_of
 from redlock_fast.compat._shared.values import MAX_COUNT, clamped, ms_of, span

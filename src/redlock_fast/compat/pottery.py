@@ -33,9 +33,9 @@ import redis
 
 from redlock_fast._api.decorator import wrapped, wrapped_coroutine
 from redlock_fast._config.values import trimmed
-from redlock_fast.compat._shared.direct_redlock import AsyncDirect, Direct
-from redlock_fast.compat._shared.fast import Fast, FastByLoop
-from redlock_fast.compat._shared.pottery_base import (
+from redlock_fast.compat._shared.fast_path.fast import Fast, FastByLoop
+from redlock_fast.compat._shared.several_servers.direct_redlock import AsyncDirect, Direct
+from redlock_fast.compat._shared.several_servers.pottery_base import (
     BaseLock,
     ExtendUnlockedLock,
     PotteryError,

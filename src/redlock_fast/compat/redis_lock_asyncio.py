@@ -28,11 +28,11 @@ from redis.exceptions import LockError as LockError
 from redis.exceptions import LockNotOwnedError as LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
-from redlock_fast.compat._shared import keep_alive
-from redlock_fast.compat._shared import redis_lock_steps as steps
-from redlock_fast.compat._shared.fast import AsyncFast
-from redlock_fast.compat._shared.redis_lock_base import BaseLock, HeldBy
-from redlock_fast.compat._shared.redis_lock_state import (
+from redlock_fast.compat._shared.fast_path import keep_alive
+from redlock_fast.compat._shared.fast_path.fast import AsyncFast
+from redlock_fast.compat._shared.one_server import redis_lock_steps as steps
+from redlock_fast.compat._shared.one_server.redis_lock_base import BaseLock, HeldBy
+from redlock_fast.compat._shared.one_server.redis_lock_state import (
     fast_of,
     held_of,
     keep,

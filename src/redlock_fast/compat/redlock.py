@@ -37,18 +37,18 @@ from redlock_fast._platform.entropy import draw_jitter, draw_tokens
 from redlock_fast._protocol.round import rules
 from redlock_fast._protocol.scripts import RELEASE
 from redlock_fast._protocol.scripts.loader import Loader
-from redlock_fast.compat._shared import serial_redlock
 from redlock_fast.compat._shared.backend import Grant, Granted, Name, Token
 from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.current_lock import Taken, is_live, token_of
-from redlock_fast.compat._shared.eligibility import is_overridden
-from redlock_fast.compat._shared.fast import Fast
-from redlock_fast.compat._shared.masters import servers
+from redlock_fast.compat._shared.fast_path.eligibility import is_overridden
+from redlock_fast.compat._shared.fast_path.fast import Fast
+from redlock_fast.compat._shared.fast_path.pools import independent, shared, why_not_plain
+from redlock_fast.compat._shared.fast_path.releases import release, release_now, stop_background
+from redlock_fast.compat._shared.fast_path.retries import acquire, retried
 from redlock_fast.compat._shared.paths import DropIn, NotPlain
-from redlock_fast.compat._shared.pools import independent, shared, why_not_plain
 from redlock_fast.compat._shared.redis_errors import redis_error
-from redlock_fast.compat._shared.releases import release, release_now, stop_background
-from redlock_fast.compat._shared.retries import acquire, retried
+from redlock_fast.compat._shared.several_servers import serial_redlock
+from redlock_fast.compat._shared.several_servers.masters import servers
 from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, retrying, timeouts_of
 from redlock_fast.compat._shared.values import MAX_COUNT, clamped, name_of, span

@@ -13,7 +13,7 @@ from hashlib import sha1
 from inspect import isawaitable
 from typing import Any
 
-from redlock_fast.compat._shared.eligibility import is_unpatched
+from redlock_fast.compat._shared.fast_path.eligibility import is_unpatched
 
 __all__ = ["run_script", "set_if_free"]
 

@@ -7,8 +7,8 @@ from typing import TypeAlias, TypeGuard
 from weakref import WeakSet, ref
 
 from redlock_fast._api.lock import BaseLock
-from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.backend import Granted, Token
+from redlock_fast.compat._shared.fast_path import native
 
 __all__ = ["Holding", "Taken", "is_live", "token_of"]
 

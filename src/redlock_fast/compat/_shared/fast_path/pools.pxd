@@ -1,6 +1,6 @@
 cimport cython
 
-from redlock_fast.compat._shared.eligibility cimport check_attributes, check_class
+from redlock_fast.compat._shared.fast_path.eligibility cimport check_attributes, check_class
 
 
 @cython.locals(ids=list, traced=bint, attributes=dict)

@@ -8,7 +8,7 @@ from typing import Any
 from redlock_fast._config.keywords import trim_values
 from redlock_fast._config.urls import trim_url
 from redlock_fast._config.values import BadOption
-from redlock_fast.compat._shared.eligibility import is_client
+from redlock_fast.compat._shared.fast_path.eligibility import is_client
 
 __all__ = ["servers"]
 

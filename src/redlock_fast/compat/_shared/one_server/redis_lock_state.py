@@ -12,13 +12,13 @@ from math import inf
 from typing import Any, TypeAlias
 
 from redlock_fast._api.arguments import Milliseconds
-from redlock_fast.compat._shared import keep_alive, native
-from redlock_fast.compat._shared.by_thread import HeldByThread
 from redlock_fast.compat._shared.current_lock import is_live
-from redlock_fast.compat._shared.fast import AsyncFast, Fast
-from redlock_fast.compat._shared.logins import options_of
+from redlock_fast.compat._shared.fast_path import keep_alive, native
+from redlock_fast.compat._shared.fast_path.fast import AsyncFast, Fast
+from redlock_fast.compat._shared.fast_path.logins import options_of
+from redlock_fast.compat._shared.fast_path.pools import shared
+from redlock_fast.compat._shared.one_server.by_thread import HeldByThread
 from redlock_fast.compat._shared.paths import NotPlain, log_path
-from redlock_fast.compat._shared.pools import shared
 from redlock_fast.compat._shared.timeouts import timeouts_of
 from redlock_fast.compat._shared.values import MAX_SECONDS, ms_of, span
 from redlock_fast.errors import ConfigurationError

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._protocol.round.rules import NS_PER_MS
-from redlock_fast.compat._shared import native, releases
-from redlock_fast.compat._shared.native import acquire, is_adopted
-from redlock_fast.compat._shared.redis_lock_state import (
+from redlock_fast.compat._shared.fast_path import native, releases
+from redlock_fast.compat._shared.fast_path.native import acquire, is_adopted
+from redlock_fast.compat._shared.fast_path.releases import release_now
+from redlock_fast.compat._shared.fast_path.retries import retried
+from redlock_fast.compat._shared.one_server.redis_lock_state import (
     can_act,
     can_release,
     drop,
@@ -28,14 +30,12 @@ from redlock_fast.compat._shared.redis_lock_state import (
     key_of,
     ttl_of,
 )
-from redlock_fast.compat._shared.releases import release_now
-from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import Steps
 from redlock_fast.compat._shared.values import MAX_SECONDS, ms_of, span
 from redlock_fast.errors import NoQuorum
 
 if TYPE_CHECKING:  # a second import runs that module again, but not this one
-    from redlock_fast.compat._shared.redis_lock_base import BaseLock
+    from redlock_fast.compat._shared.one_server.redis_lock_base import BaseLock
 
 # A wait that ends this long after its limit shows that the process has stalled.
 _STALL_MS: Final = 500

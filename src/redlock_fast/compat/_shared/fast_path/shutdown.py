@@ -12,7 +12,7 @@ from redlock_fast import client as sync
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._protocol.round.rules import NS_PER_MS, quorum
 from redlock_fast._protocol.timeouts import PATIENCE_MS
-from redlock_fast.compat._shared.native import Client, session_of
+from redlock_fast.compat._shared.fast_path.native import Client, session_of
 
 __all__ = ["abandon", "leave_minority", "leave_queues", "settle"]
 

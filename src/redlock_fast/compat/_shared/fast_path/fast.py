@@ -17,7 +17,7 @@ from redlock_fast import asyncio as aio
 from redlock_fast._api.worker_exit import at_worker_exit
 from redlock_fast._locking.request import Contract
 from redlock_fast.client import Redlock
-from redlock_fast.compat._shared import keep_alive, native, shutdown
+from redlock_fast.compat._shared.fast_path import keep_alive, native, shutdown
 from redlock_fast.compat._shared.paths import log_path
 
 __all__ = ["AsyncFast", "Fast", "FastByLoop"]

@@ -1,5 +1,5 @@
-from redlock_fast.compat._shared.by_thread cimport HeldByThread
-from redlock_fast.compat._shared.pools cimport shared
+from redlock_fast.compat._shared.one_server.by_thread cimport HeldByThread
+from redlock_fast.compat._shared.fast_path.pools cimport shared
 from redlock_fast.compat._shared.current_lock cimport is_live
 
 cpdef tuple sources_of(lock)

@@ -14,8 +14,8 @@ from typing import Any, Final
 from redlock_fast._locking.causes import NO_FAILURES
 from redlock_fast._locking.request import Settings
 from redlock_fast._protocol.round.rules import BACKOFF_FIRST_NS
-from redlock_fast.compat._shared import native
-from redlock_fast.compat._shared.fast import AsyncFast
+from redlock_fast.compat._shared.fast_path import native
+from redlock_fast.compat._shared.fast_path.fast import AsyncFast
 from redlock_fast.compat._shared.redis_errors import ClientErrors, exceptions_of, redis_error
 from redlock_fast.compat._shared.steps import Steps, run, run_async
 from redlock_fast.errors import NoQuorum

@@ -18,15 +18,15 @@ from weakref import ref
 
 from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast._platform.imports import current_package
-from redlock_fast.compat._shared import shutdown
-from redlock_fast.compat._shared.eligibility import (
+from redlock_fast.compat._shared.fast_path import shutdown
+from redlock_fast.compat._shared.fast_path.eligibility import (
     check_attributes,
     check_class,
     check_connections,
     check_socket,
 )
-from redlock_fast.compat._shared.fast import AsyncFast, Fast, FastByLoop
-from redlock_fast.compat._shared.logins import options_of
+from redlock_fast.compat._shared.fast_path.fast import AsyncFast, Fast, FastByLoop
+from redlock_fast.compat._shared.fast_path.logins import options_of
 from redlock_fast.compat._shared.paths import TRACED, NotPlain
 from redlock_fast.errors import ConfigurationError
 

@@ -13,20 +13,20 @@ from types import ModuleType
 from typing import Any
 from weakref import ref
 
-from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.commands import run_script, set_if_free
-from redlock_fast.compat._shared.eligibility import is_client
-from redlock_fast.compat._shared.fast import AsyncFast, Fast
+from redlock_fast.compat._shared.fast_path import native
+from redlock_fast.compat._shared.fast_path.eligibility import is_client
+from redlock_fast.compat._shared.fast_path.fast import AsyncFast, Fast
 from redlock_fast.compat._shared.old_pickles import pickled_as
-from redlock_fast.compat._shared.paths import DropIn
-from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
-from redlock_fast.compat._shared.redis_lock_state import (
+from redlock_fast.compat._shared.one_server.redis_lock_state import (
     Held,
     held_of,
     route_of,
     ttl_of,
 )
-from redlock_fast.compat._shared.scripts import LazyScript
+from redlock_fast.compat._shared.one_server.scripts import LazyScript
+from redlock_fast.compat._shared.paths import DropIn
+from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
 from redlock_fast.compat._shared.values import MAX_SECONDS, ms_of
 from redlock_fast.errors import ConfigurationError, NoQuorum
 

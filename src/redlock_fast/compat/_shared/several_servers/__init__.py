@@ -1,0 +1,1 @@
+"""What only the drop-ins for Redlock share: redlock-py, redlock, pottery and aioredlock."""
