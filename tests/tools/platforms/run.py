@@ -45,7 +45,7 @@ CORE_TESTS = [
         "waiting/test_waiting",
     )
 ]
-TLS_TESTS = ("tests/integration/tls", "tests/unit/protocol/test_tls_stream.py")
+TLS_TESTS = ("tests/integration/tls", "tests/unit/protocol/connection/test_tls_stream.py")
 FORK_TESTS = "tests/integration/process/test_concurrent_forks.py"
 # These test the manual with frameworks that are not installed for the other platforms.
 WITHOUT_WEB = [f"--ignore=tests/project/test_{n}.py" for n in ("web_services", "testing_guide")]
