@@ -360,8 +360,12 @@ FLAGS_test := CFLAGS='-O0 -g0'
 $(VENV)/switches: FORCE | $(PY)
 	@echo '$(SWITCHES)' | cmp -s - $@ || echo '$(SWITCHES)' >$@
 
-# setuptools knows when sources have changed, but not when flags have.
+# setuptools knows when sources have changed, but not when flags have. And it leaves the extension
+# of a module that has moved, which could still be imported. Only _cyutility has no .pxd file.
 $(VENV)/built: $(VENV)/has-build $(VENV)/switches setup.py $(CYTHON_SOURCES)
+	@for built in $$(find src -name '*.so' ! -name '_cyutility.*'); do \
+	    [ -e $${built%%.*}.pxd ] || rm $$built; \
+	done
 	@$(PY) setup.py -q build_ext --inplace $(if $(filter-out $(CYTHON_SOURCES),$?),--force)
 	@touch $@
 

@@ -42,7 +42,8 @@ for _ in range(3):
 first, _, last = rounds
 assert len(last) > 150
 kept = {name for name in last if last[name] is first[name]}
-assert kept >= {"redlock_fast.errors", "redlock_fast.client", "redlock_fast.compat._shared.fast_path.fast"}
+assert kept >= {"redlock_fast.errors", "redlock_fast.client"}
+assert "redlock_fast.compat._shared.fast_path.fast" in kept
 
 # A module that is kept must hold nothing of one that ran again, in this package or another one.
 # hiredis is compiled, and gevent does not support a second import.

@@ -28,7 +28,8 @@ ROOT = Path(__file__).resolve().parents[3]
 FOLDER = ROOT / "build" / "fuzz"
 # The C files that `make setup` generates.
 CORE = ROOT / "build" / "cython" / "redlock_fast" / "_protocol"
-ENGINE = ["wire", "round", "renewal_handle", "connection", "node", "topology", "engine"]
+ENGINE = ["wire.wire", "round.round", "round.renewal_handle", "connection.connection"]
+ENGINE += ["node.node", "topology.topology", "engine.engine"]
 GCC = ["gcc", "-O1", "-g", "-fPIC", "-shared", "-pthread", f"-I{sysconfig.get_path('include')}"]
 GCC += [f"-I{ROOT}/src/redlock_fast/_platform/include"]
 CHECKS = ["-fsanitize=address,undefined", "-fsanitize-coverage=trace-pc", "-fno-omit-frame-pointer"]
@@ -115,7 +116,7 @@ if __name__ == "__main__":
     FOLDER.mkdir(parents=True, exist_ok=True)
     build(Path(__file__).with_name("cover.c"), FOLDER / "cover.so")
     modules = [FOLDER / f"redlock_fast._protocol.{name}.so" for name in ENGINE]
-    sources = [(CORE / f"{name}.c").resolve(strict=True) for name in ENGINE]
+    sources = [(CORE / f"{name.replace('.', '/')}.c").resolve(strict=True) for name in ENGINE]
     brief = "--brief" in sys.argv
     if brief:
         sys.argv.remove("--brief")

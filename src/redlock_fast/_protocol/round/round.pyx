@@ -28,7 +28,7 @@ Only `_protocol` writes those four fields. Two more belong to other layers:
                                               background round, and once the caller has left early.
                                               After `Engine.finish` it may be stale.
     withdrawn  `_locking/chosen_token.py`,    This delete must not be sent again, because its token
-               `compat/_shared/fast_path/releases.py`   may be reused. It is never cleared, and can be set
+               `fast_path/releases.py`        may be reused. It is never cleared, and can be set
                                               while a finished round's deletes are being retried.
 """
 

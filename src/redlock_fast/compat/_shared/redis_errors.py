@@ -45,7 +45,7 @@ _IN_CLUSTER = {"CLUSTERDOWN": ["SlotNotCoveredError"], "MAXCLIENTS": ["ResponseE
 _NO_CLUSTER = ["RedisClusterUnreachableError", "RedisClusterException"]
 # The errors of a server after which redis-py has no connection to it.
 _DISCONNECTING = ("CONFIG", "PROTO", "MAXCLIENTS", "READONLY")
-# How `_label_of` in `_protocol/connection/dial.pyx` begins the cause of a failure of a Sentinel set's primary.
+# How `_label_of` in `dial.pyx` begins the cause of a failure of a Sentinel set's primary.
 _PRIMARY_LABELS = ("primary ", "the primary with")
 
 
