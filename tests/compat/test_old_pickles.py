@@ -1,6 +1,6 @@
-"""Drop-in locks pickled by version 0.7.0 can still be loaded and used.
+"""Drop-in locks pickled by earlier versions can still be loaded and used.
 
-To generate pickles-0.7.0.json, run this file as a script with that version.
+To generate pickles-VERSION.json, run this file as a script with that version.
 """
 
 import copy
@@ -58,10 +58,13 @@ class OwnState:
         vars(self).update(state)
 
 
-@pytest.fixture(params=["as it is", "copied", "a subclass with __setstate__"])
-def load(request):
-    stored = json.loads(Path(__file__).with_name("pickles-0.7.0.json").read_text())
+@pytest.fixture(params=["0.7.0", "0.15.0"])
+def stored(request):
+    return json.loads(Path(__file__).with_name(f"pickles-{request.param}.json").read_text())
 
+
+@pytest.fixture(params=["as it is", "copied", "a subclass with __setstate__"])
+def load(request, stored):
     def load(sample, client):
         class Unpickler(pickle.Unpickler):
             def persistent_load(self, pid):

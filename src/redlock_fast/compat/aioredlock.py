@@ -36,7 +36,7 @@ from redlock_fast.compat._shared.fast_path.logins import options_of
 from redlock_fast.compat._shared.fast_path.native import shown
 from redlock_fast.compat._shared.fast_path.pools import why_not_plain
 from redlock_fast.compat._shared.fast_path.releases import release, stop_background
-from redlock_fast.compat._shared.old_pickles import pickled_as
+from redlock_fast.compat._shared.old_pickles import alias_module, pickled_as
 from redlock_fast.compat._shared.paths import TRACED, DropIn
 from redlock_fast.compat._shared.several_servers import direct_redlock
 from redlock_fast.compat._shared.several_servers.direct_redlock import AsyncDirect
@@ -86,8 +86,7 @@ warn_of_mismatch("aioredlock")
 
 # This module also serves as the original's submodule, for `import aioredlock.errors`.
 errors = sys.modules[__name__]
-# A manager that 0.7.0 has pickled refers to `direct_redlock` by this name.
-sys.modules["redlock_fast.compat._shared.direct"] = direct_redlock
+alias_module(direct_redlock, "direct", "direct_redlock")
 
 # Ignored aioredis pool options. `_OF_POOLS` are harmless; `_HOOKS` could alter commands, and warn.
 _OF_POOLS = {"loop", "maxsize", "minsize", "parser"}

@@ -1,17 +1,29 @@
-"""Supports objects that were pickled by 0.7.0 or earlier, whose attributes lack the `_rf` prefix.
+"""Supports objects that earlier releases have pickled, with other names of modules and attributes.
 
-The attributes are converted on first use. A `__setstate__` could not do it: subclasses that leave
-their client out of the pickle replace that method.
+Up to 0.7.0, the attributes lacked the `_rf` prefix. They are converted on first use. A
+`__setstate__` could not do it: subclasses that leave their client out of the pickle replace that
+method.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any, TypeVar
 
-__all__ = ["pickled_as"]
+__all__ = ["alias_module", "pickled_as"]
 
 T = TypeVar("T", bound=type)
+
+
+def alias_module(module: ModuleType, *old_names: str) -> None:
+    """Let pickles find `module` under the names that it had directly in `compat._shared`.
+
+    A pickle imports its drop-in before it looks for the classes of that object's attributes.
+    """
+    for name in old_names:
+        sys.modules[f"redlock_fast.compat._shared.{name}"] = module
 
 
 def pickled_as(*names: str, optional: tuple[str, ...] = ()) -> Callable[[T], T]:
