@@ -4,6 +4,8 @@ import re
 from graphlib import TopologicalSorter
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ROOT / "src" / "redlock_fast"
 IMPORT = re.compile(
@@ -21,14 +23,14 @@ def layer(name):
     return name.partition(".")[0]
 
 
-def rows():
-    """The number of each layer's row in the page's table, from the top."""
+def rows(heading="layer"):
+    """The number of each name's row in one of the page's tables, from the top."""
     page = (ROOT / "docs" / "design.md").read_text()
-    table = page.partition("| layer | |\n")[2].partition("\n\n")[0]
+    table = page.partition(f"| {heading} | |\n")[2].partition("\n\n")[0]
     return {
         name: number
         for number, row in enumerate(table.splitlines())
-        for name in re.findall(r"`(\w+)`", row.split("|")[1])
+        for name in re.findall(r"`(\w+)/?`", row.split("|")[1])
     }
 
 
@@ -40,7 +42,8 @@ def imports():
         for source, names, whole in IMPORT.findall(code):
             base = (source or whole).removeprefix("redlock_fast").lstrip(".")
             inside = {f"{base}.{name}".lstrip(".") for name in re.findall(r"\w+", names)}
-            graph[module(path)] |= (inside & graph.keys()) or {base or "__init__"}
+            package = f"{base}.__init__".lstrip(".")
+            graph[module(path)] |= (inside & graph.keys()) or {base if base in graph else package}
     return graph
 
 
@@ -58,6 +61,31 @@ def test_each_layer_imports_only_from_lower_layers():
         or (layer(name), layer(other)) == ("_locking", "_io")
     ]
     assert wrong == []
+
+
+@pytest.mark.parametrize("package", ["_io", "_protocol", "compat/_shared"])
+def test_the_parts_of_a_package_import_only_from_lower_rows(package):
+    row, prefix, graph = rows(f"in `{package}`"), package.replace("/", ".") + ".", imports()
+    part = {name: layer(name.removeprefix(prefix)) for name in graph if name.startswith(prefix)}
+    del part[f"{prefix}__init__"]
+    assert set(row) == set(part.values())
+    pairs = {(part[name], part[other]) for name in part for other in graph[name] & part.keys()}
+    wrong = [
+        (one, other)
+        for one, other in pairs
+        if row[other] < row[one]
+        or (row[other] == row[one] and other != one and (SOURCES / package / one).is_dir())
+    ]
+    assert wrong == []
+
+
+def test_each_included_file_lies_beside_its_module():
+    included = {
+        path.with_name(name)
+        for path in FILES
+        for name in re.findall(r'^include "(.+)"', path.read_text(), re.MULTILINE)
+    }
+    assert included == set(SOURCES.rglob("*.pxi"))
 
 
 def test_the_import_graph_has_no_cycle():
