@@ -55,9 +55,10 @@ def await_delete(session: Session, release: Round, kind: LockKind) -> Plan[None]
     confirmed the delete or been sent it on a spare (rule 4).
     """
     is_brief = release.wait_ns == 0 and not session.engine.timeouts.per_round
-    replaced = sum(outcome == "suspect" for outcome, _, _ in release.outcomes())
-    confirmed = release.master_count - release.unconfirmed().bit_count()
-    is_sent = replaced > 0 and replaced + confirmed >= quorum(release.master_count)
+    due, words = release.unconfirmed(), [outcome for outcome, _, _ in release.outcomes()]
+    replaced = [i for i, word in enumerate(words) if word == "suspect"]
+    unsent = sum(due >> i & 1 for i in range(release.master_count) if i not in replaced)
+    is_sent = bool(replaced) and release.master_count - unsent >= quorum(release.master_count)
     call = session.call(wait_ns=_SHORTEST_WAIT_NS if is_brief and is_sent else 0)
     if call.repeats(release, call.since_ns):
         key, token = (

@@ -11,8 +11,13 @@ from support.situations import (
 )
 from support.world import (
     MS,
+    OURS,
     World,
+    commands,
+    connect,
     lose,
+    receive,
+    take,
 )
 
 from redlock_fast._locking.batch import release_many
@@ -30,9 +35,10 @@ def test_release_returns_true_and_deletes_the_key_on_all_masters() -> None:
     assert counted(world) == {"acquired": 1, "released": 1}
 
 
+@pytest.mark.parametrize("is_first_confirmed", [False, True])
 @pytest.mark.parametrize(("replaced", "least_ms", "most_ms"), [(1, 1900, 2100), (2, 0, 100)])
 def test_a_release_stops_waiting_early_only_if_spares_carry_a_quorum_of_its_deletes(
-    replaced: int, least_ms: int, most_ms: int
+    replaced: int, least_ms: int, most_ms: int, is_first_confirmed: bool
 ) -> None:
     world = World(timeouts=Timeouts.adaptive())
     hold = world.acquire(ttl_ms=60_000)
@@ -43,6 +49,10 @@ def test_a_release_stops_waiting_early_only_if_spares_carry_a_quorum_of_its_dele
     world.engine.start(round, start := world.now)
     for i in range(replaced):
         lose(world.engine, i, "suspect", "another connection answered first", start)
+    if is_first_confirmed:
+        connect(world.engine, 0, start)
+        receive(world.engine, 0, OURS * len(commands(take(world.engine, 0))), start)
+        assert round.unconfirmed() == 0b110
     world.engine.tick(start + 250 * MS)
     world.engine.finish(round)
     world.now = start = start + 250 * MS
