@@ -150,6 +150,8 @@ cdef class Engine:
                     self.redials |= (<Master> self.topology.master_at[i]).needs_dial(now)
         if round.command == COUNTER:
             self.quarantine.forget_ended(now)
+        if round.must_arrive or _extends(round):
+            self.topology.shared.is_new = False
         if _extends(round):
             self.topology.shared.held_until_ns = max(
                 self.topology.shared.held_until_ns, now + round.ttl_ms * 1_000_000

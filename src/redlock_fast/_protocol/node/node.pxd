@@ -44,12 +44,11 @@ cdef class Shared:
     cdef list doubts            # the `Doubts` of each master
     cdef int64_t silence_ns     # the longest silence of a connection before a spare is opened
     cdef int64_t held_until_ns  # until then, a lock that was extended may still be held
-    cdef bint has_connected     # some connection has been ready
+    cdef bint is_new            # the client has never connected, or had a key to extend or delete
 
     cdef int64_t backoff_ns(self, int failures) except -1
     cdef int64_t jittered_ns(self, int64_t ns) except -1
     cdef bint is_extending(self, int64_t now) noexcept
-    cdef bint is_new(self) noexcept
 
 cdef class Health:
     cdef Locator locator

@@ -85,6 +85,7 @@ cdef class Shared:
         self.quarantine = quarantine
         self.jitter = jitter
         self.events = events
+        self.is_new = True
         self.doubts = [Doubts() for _ in range(quarantine.n)]
         self.silence_ns = min(SILENCE_NS, timeouts.reply_ns // 2)
 
@@ -97,10 +98,6 @@ cdef class Shared:
     cdef bint is_extending(self, int64_t now) noexcept:
         """May the client still hold a lock that it has extended or renewed?"""
         return now < self.held_until_ns
-
-    cdef bint is_new(self) noexcept:
-        """Has the client never been connected, or tried to extend? Then it has no key anywhere."""
-        return not self.has_connected and self.held_until_ns == 0
 
 
 cdef class Node:
@@ -270,7 +267,7 @@ cdef class Node:
         self.dialled_ns = now
         self.counts.reconnects += 1
         if connection.options.tls is not None:
-            step_ns = FIRST_HANDSHAKE_NS if self.shared.is_new() else HANDSHAKE_NS
+            step_ns = FIRST_HANDSHAKE_NS if self.shared.is_new else HANDSHAKE_NS
             connection.dial.step_ns = max(connection.dial.step_ns, step_ns)
         return connection
 
@@ -320,7 +317,7 @@ cdef class Node:
                 self.shared.events.append((address, "eviction", _MAY_EVICT, None))
         self.shared.quarantine.note_handshake(self.index, handshake, now)
         connection.ready(now)
-        self.shared.has_connected = True
+        self.shared.is_new = False
         return self._begin(now) if connection is self.connection else 0
 
     cdef int _begin(self, int64_t now) except -1:

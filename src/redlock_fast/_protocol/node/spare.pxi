@@ -140,7 +140,7 @@ cdef class SpareTimer:
                 # Delay the spare: a server that has just resumed is about to reply without one.
                 trips_ns = PROBE_TRIPS * silent.latency.trip_ns
                 self.earliest_ns = now + self._probe_ns(silent) - trips_ns
-                if _is_slow_login(silent) and self.shared.is_new():
+                if _is_slow_login(silent) and self.shared.is_new:
                     self.earliest_ns = now + BUSY_FACTOR * silent.latency.slow_ns
                 silent.probes = MAX_PROBES
             return False

@@ -8,6 +8,7 @@ import pytest
 from support.world import (
     EXTEND,
     MS,
+    RELEASE,
     T0,
     begin_dial,
     connect,
@@ -39,13 +40,16 @@ def dial(engine, now, spare=False):
 
 
 def engine_in_handshake(certs, client):
-    """The client is "new", has been "connected" to its other master, or is "extending" a lock."""
+    """The client is "new", has been "connected" to its other master, or has a key to act on."""
     masters = [certs.url(7001), "redis://127.0.0.1:7002"]
     engine = make_engine(masters=masters, timeouts=Timeouts.adaptive())
     if client == "connected":
         connect(engine, 1)
     elif client == "extending":
         engine.start(round := Round(EXTEND, 2, [b"k"], [b"t"], 60_000), T0)
+        engine.finish(round)
+    elif client == "releasing":
+        engine.start(round := Round(RELEASE, 2, [b"k"], [b"t"], -1), T0)
         engine.finish(round)
     dial(engine, T0)
     return engine
@@ -115,6 +119,7 @@ def test_a_new_client_notices_a_distant_server_behind_a_near_balancer(certs):
         (1900, "new", 6000),
         (200, "connected", 150),
         (200, "extending", 150),
+        (200, "releasing", 150),
     ],
 )
 def test_after_a_slow_tls_handshake_only_a_new_client_delays_its_spare(
