@@ -43,12 +43,11 @@ cdef class Shared:
     cdef list events
     cdef list doubts            # the `Doubts` of each master
     cdef int64_t silence_ns     # the longest silence of a connection before a spare is opened
-    cdef int64_t held_until_ns  # until then, a lock that was extended may still be held
-    cdef bint is_new            # the client has never connected, or had a key to extend or delete
+    cdef int64_t urgent_until_ns    # until then, an extended lock or a release needs a connection
 
     cdef int64_t backoff_ns(self, int failures) except -1
     cdef int64_t jittered_ns(self, int64_t ns) except -1
-    cdef bint is_extending(self, int64_t now) noexcept
+    cdef bint is_urgent(self, int64_t now) noexcept
 
 cdef class Health:
     cdef Locator locator
@@ -107,6 +106,7 @@ cdef class SpareTimer:
     cdef Health health
     cdef int64_t earliest_ns    # the earliest time for the next spare or probe
     cdef int64_t recheck_ns     # `Node.is_hung` waits until then for a spare that was opened late
+    cdef int64_t answered_ns    # when a probe was last answered
     cdef bint is_for_connect    # the last spare was opened beside an unanswered TCP connect
 
     cdef int64_t due_ns(self, Connection silent) noexcept

@@ -53,9 +53,9 @@ _MAY_EVICT = (
 )
 # How long a step of a TLS handshake may take. A server computes each handshake that it finds, even
 # if its client has given up, so many clients that began again would keep it busy for good.
-cdef int64_t HANDSHAKE_NS = 10_000_000_000
-# The same for a new client. It has no lock to lose, and its whole fleet may be starting with it.
-cdef int64_t FIRST_HANDSHAKE_NS = 30_000_000_000
+cdef int64_t HANDSHAKE_NS = 30_000_000_000
+# The same while `Shared.is_urgent`, because a lock might expire during that time.
+cdef int64_t URGENT_HANDSHAKE_NS = 10_000_000_000
 # The minimum time after a dial before a round may end the backoff. It is short, so that a new call
 # finds a recovered server. Retries, polls and renewals would flood a proxy whose server is down, so
 # they wait longer, unless their time is nearly up.
@@ -85,7 +85,6 @@ cdef class Shared:
         self.quarantine = quarantine
         self.jitter = jitter
         self.events = events
-        self.is_new = True
         self.doubts = [Doubts() for _ in range(quarantine.n)]
         self.silence_ns = min(SILENCE_NS, timeouts.reply_ns // 2)
 
@@ -95,9 +94,9 @@ cdef class Shared:
     cdef int64_t jittered_ns(self, int64_t ns) except -1:
         return ns - <int64_t> (self.jitter() * (ns // 3))
 
-    cdef bint is_extending(self, int64_t now) noexcept:
-        """May the client still hold a lock that it has extended or renewed?"""
-        return now < self.held_until_ns
+    cdef bint is_urgent(self, int64_t now) noexcept:
+        """Does an extended lock, or a recent release, need a connection soon?"""
+        return now < self.urgent_until_ns
 
 
 cdef class Node:
@@ -267,7 +266,7 @@ cdef class Node:
         self.dialled_ns = now
         self.counts.reconnects += 1
         if connection.options.tls is not None:
-            step_ns = FIRST_HANDSHAKE_NS if self.shared.is_new else HANDSHAKE_NS
+            step_ns = URGENT_HANDSHAKE_NS if self.shared.is_urgent(now) else HANDSHAKE_NS
             connection.dial.step_ns = max(connection.dial.step_ns, step_ns)
         return connection
 
@@ -317,7 +316,6 @@ cdef class Node:
                 self.shared.events.append((address, "eviction", _MAY_EVICT, None))
         self.shared.quarantine.note_handshake(self.index, handshake, now)
         connection.ready(now)
-        self.shared.is_new = False
         return self._begin(now) if connection is self.connection else 0
 
     cdef int _begin(self, int64_t now) except -1:

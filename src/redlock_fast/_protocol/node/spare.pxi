@@ -13,12 +13,12 @@ cdef int64_t PROBE_NS = 1_000_000_000
 cdef int PROBE_SHARE = 4
 cdef int PROBE_TRIPS = 2
 # After this many unanswered probes a spare is opened anyway, because a firewall may drop probes.
-# Beside a handshake, which has its own time limit, that needs a client that is extending locks.
+# Beside a handshake, which has its own time limit, that needs `Shared.is_urgent`.
 cdef int MAX_PROBES = 5
 # A busy Redis answers all new connections, and so probes, before it returns to the logins of those
 # that it has accepted. So after a slow step of a handshake, a spare follows an answered probe only
-# after this many times the connection's `slow_ns`, which makes 2 to 6 s. That needs a new client,
-# because a held lock or its delete cannot wait so long.
+# after this many times the connection's `slow_ns`, which makes 2 to 6 s. An extension or a
+# release ends that wait at once.
 cdef int BUSY_FACTOR = 3
 # A spare's handshake timeout. Below `HANDSHAKE_NS`, because no probe detects a dropped spare.
 cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
@@ -68,6 +68,11 @@ cdef class SpareTimer:
             return max(self.earliest_ns, silent.pipeline.quiet_ns + TCP_NS)
         if not _may_be_dropped(silent):
             return NEVER
+        if (
+            silent.probes == MAX_PROBES and _is_slow_login(silent)
+            and not self.shared.is_urgent(self.answered_ns)     # neither then, nor since then
+        ):
+            return self.answered_ns + BUSY_FACTOR * silent.latency.slow_ns
         cdef int64_t overdue_ns = silent.pipeline.quiet_ns + silent.latency.slow_ns
         return max(self.earliest_ns, silent.spare_ns, overdue_ns)
 
@@ -109,7 +114,7 @@ cdef class SpareTimer:
         """Make a new dial that of the spare, or of the probe that precedes a spare."""
         self.is_for_connect = silent.state == CONNECTING
         cdef int64_t probe_ns = 0 if self.is_for_connect else self._probe_ns(silent)
-        cdef bint counts_probes = silent.state == READY or self.shared.is_extending(now)
+        cdef bint counts_probes = silent.state == READY or self.shared.is_urgent(now)
         cdef int earlier_probes = silent.probes if counts_probes else 0
         if self.is_late(silent, now):
             self.recheck_ns = now + probe_ns + silent.latency.slow_ns
@@ -120,7 +125,7 @@ cdef class SpareTimer:
         if dial.is_probe:
             dial.step_ns = probe_ns + silent.latency.slow_ns
             is_hello = silent.state == HANDSHAKE and not silent.tls_opened
-            if is_hello and now - silent.pipeline.quiet_ns >= HANDSHAKE_NS:
+            if is_hello and now - silent.pipeline.quiet_ns >= URGENT_HANDSHAKE_NS:
                 # The only known round trip may be a near balancer's, and not its distant server's.
                 # Any sooner, a busy server would answer such probes too, and get many spares.
                 dial.step_ns = max(dial.step_ns, PROBE_NS)
@@ -140,8 +145,7 @@ cdef class SpareTimer:
                 # Delay the spare: a server that has just resumed is about to reply without one.
                 trips_ns = PROBE_TRIPS * silent.latency.trip_ns
                 self.earliest_ns = now + self._probe_ns(silent) - trips_ns
-                if _is_slow_login(silent) and self.shared.is_new:
-                    self.earliest_ns = now + BUSY_FACTOR * silent.latency.slow_ns
+                self.answered_ns = now
                 silent.probes = MAX_PROBES
             return False
         if was_open and spare.outcome == "timeout" and spare.options.tls is None:

@@ -11,7 +11,6 @@ from support.world import (
     RELEASE,
     T0,
     begin_dial,
-    connect,
     connection_of,
     due,
     lose,
@@ -39,18 +38,17 @@ def dial(engine, now, spare=False):
     opened(engine, 0, now, spare)
 
 
+def begin(engine, client, now):
+    """Start the round of a client that is "extending" or "releasing"; none if it is "idle"."""
+    if client != "idle":
+        command, ttl_ms = (EXTEND, 60_000) if client == "extending" else (RELEASE, -1)
+        engine.start(round := Round(command, 1, [b"k"], [b"t"], ttl_ms), now)
+        engine.finish(round)
+
+
 def engine_in_handshake(certs, client):
-    """The client is "new", has been "connected" to its other master, or has a key to act on."""
-    masters = [certs.url(7001), "redis://127.0.0.1:7002"]
-    engine = make_engine(masters=masters, timeouts=Timeouts.adaptive())
-    if client == "connected":
-        connect(engine, 1)
-    elif client == "extending":
-        engine.start(round := Round(EXTEND, 2, [b"k"], [b"t"], 60_000), T0)
-        engine.finish(round)
-    elif client == "releasing":
-        engine.start(round := Round(RELEASE, 2, [b"k"], [b"t"], -1), T0)
-        engine.finish(round)
+    engine = make_engine(masters=[certs.url(7001)], timeouts=Timeouts.adaptive())
+    begin(engine, client, T0)
     dial(engine, T0)
     return engine
 
@@ -66,7 +64,7 @@ def finish_tls(engine, certs, now):
     assert take(engine, 0)
 
 
-def watch(engine, start, answer_ms=None):
+def watch(engine, start, answer_ms=None, at_each_step=lambda ms, now: None):
     """Return the ms of each probe, and of the first spare or else the end of the connection.
 
     The server answers each probe after `answer_ms`, or never.
@@ -74,9 +72,10 @@ def watch(engine, start, answer_ms=None):
     silent, probes = connection_of(engine, 0), []
     for ms in range(0, 40_000, 10):
         engine.tick(now := start + ms * MS)
+        at_each_step(ms, now)
         if connection_of(engine, 0) is not silent:
             return probes, "ended", ms
-        if connection_of(engine, 0, spare=True) is None and due(engine, now, spare=True) & 1:
+        if connection_of(engine, 0, spare=True) is None and due(engine, now, spare=True):
             dial(engine, now, spare=True)
             if take(engine, 0, spare=True) != PROBE:
                 return probes, "spare", ms
@@ -86,11 +85,10 @@ def watch(engine, start, answer_ms=None):
     raise AssertionError("the handshake never ends")
 
 
-@pytest.mark.parametrize(("client", "limit_ms"), [("new", 30_000), ("connected", 10_000)])
-def test_a_handshake_whose_probes_go_unanswered_gets_no_spare(certs, client, limit_ms):
-    probes, *end = watch(engine_in_handshake(certs, client), T0)
-    assert probes == list(range(450, limit_ms, 1000))
-    assert end == ["ended", limit_ms]
+def test_a_handshake_whose_probes_go_unanswered_gets_no_spare_and_lasts_30_seconds(certs):
+    probes, *end = watch(engine_in_handshake(certs, "idle"), T0)
+    assert probes == list(range(450, 30_000, 1000))
+    assert end == ["ended", 30_000]
 
 
 def test_a_client_that_extends_locks_opens_a_spare_after_five_unanswered_probes(certs):
@@ -105,8 +103,8 @@ def test_the_handshake_of_a_client_that_extends_locks_lasts_10_seconds(certs):
         assert (connection_of(engine, 0) is not None) == is_open
 
 
-def test_a_new_client_notices_a_distant_server_behind_a_near_balancer(certs):
-    _, end, ms = watch(engine_in_handshake(certs, "new"), T0, answer_ms=300)
+def test_a_client_notices_a_distant_server_behind_a_near_balancer(certs):
+    _, end, ms = watch(engine_in_handshake(certs, "idle"), T0, answer_ms=300)
     assert end == "spare"
     assert ms < 11_000
 
@@ -114,15 +112,14 @@ def test_a_new_client_notices_a_distant_server_behind_a_near_balancer(certs):
 @pytest.mark.parametrize(
     ("tls_ms", "client", "delay_ms"),
     [
-        (10, "new", 150),
-        (200, "new", 2400),
-        (1900, "new", 6000),
-        (200, "connected", 150),
+        (10, "idle", 150),
+        (200, "idle", 2400),
+        (1900, "idle", 6000),
         (200, "extending", 150),
         (200, "releasing", 150),
     ],
 )
-def test_after_a_slow_tls_handshake_only_a_new_client_delays_its_spare(
+def test_after_a_slow_tls_handshake_only_an_idle_client_delays_its_spare(
     certs, tls_ms, client, delay_ms
 ):
     engine = engine_in_handshake(certs, client)
@@ -130,3 +127,11 @@ def test_after_a_slow_tls_handshake_only_a_new_client_delays_its_spare(
     (probe_ms,), end, ms = watch(engine, now, answer_ms=0)
     assert end == "spare"
     assert ms - probe_ms == pytest.approx(delay_ms, abs=20)
+
+
+@pytest.mark.parametrize("client", ["extending", "releasing"])
+def test_an_extension_or_a_release_ends_the_delay_of_a_spare(certs, client):
+    engine = engine_in_handshake(certs, "idle")
+    finish_tls(engine, certs, start := T0 + 200 * MS)
+    _, *end = watch(engine, start, 0, lambda ms, now: ms == 1500 and begin(engine, client, now))
+    assert end == ["spare", 1500]
