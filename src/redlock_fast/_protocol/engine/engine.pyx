@@ -150,10 +150,9 @@ cdef class Engine:
                     self.redials |= (<Master> self.topology.master_at[i]).needs_dial(now)
         if round.command == COUNTER:
             self.quarantine.forget_ended(now)
-        if round.must_arrive or _extends(round):
-            urgent_ns = URGENT_RELEASE_NS if round.must_arrive else round.ttl_ms * 1_000_000
-            self.topology.shared.urgent_until_ns = max(
-                self.topology.shared.urgent_until_ns, now + urgent_ns
+        if _extends(round):
+            self.topology.shared.held_until_ns = max(
+                self.topology.shared.held_until_ns, now + round.ttl_ms * 1_000_000
             )
         if round.must_arrive or not self.waits.delay(round, now):
             return self._begin(round, now)

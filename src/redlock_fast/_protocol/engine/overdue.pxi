@@ -12,8 +12,6 @@ cdef int64_t RECONNECT_NS = 400_000_000
 # How long a release waits for a quorum that has fallen silent. This covers a lost packet, and a
 # container's CPU limit. A longer wait would make finished work miss its caller's deadline.
 cdef int64_t RELEASE_NS = 250_000_000
-# How long a release needs a connection soon: its own wait, and that of a process which then exits.
-cdef int64_t URGENT_RELEASE_NS = 4_000_000_000
 
 
 cdef inline bint _awaits(Round round, int i) noexcept:

@@ -43,11 +43,10 @@ cdef class Shared:
     cdef list events
     cdef list doubts            # the `Doubts` of each master
     cdef int64_t silence_ns     # the longest silence of a connection before a spare is opened
-    cdef int64_t urgent_until_ns    # until then, an extended lock or a release needs a connection
+    cdef int64_t held_until_ns  # until then, a lock that was extended may still be held
 
     cdef int64_t backoff_ns(self, int failures) except -1
     cdef int64_t jittered_ns(self, int64_t ns) except -1
-    cdef bint is_urgent(self, int64_t now) noexcept
 
 cdef class Health:
     cdef Locator locator
@@ -78,6 +77,7 @@ cdef class Health:
 cdef class PendingDeletes:
     cdef readonly object entries        # deque of (round, first item, count)
     cdef bint any                       # `entries` is not empty
+    cdef int64_t newest_ns              # the start of the newest delete that has had to wait
 
     cdef int add(self, Round round, int item, int count) except -1
     cdef int send(self, Connection connection, int64_t now) except -1
@@ -104,11 +104,13 @@ cdef class Orphans:
 cdef class SpareTimer:
     cdef Shared shared
     cdef Health health
+    cdef PendingDeletes deletes
     cdef int64_t earliest_ns    # the earliest time for the next spare or probe
     cdef int64_t recheck_ns     # `Node.is_hung` waits until then for a spare that was opened late
     cdef int64_t answered_ns    # when a probe was last answered
     cdef bint is_for_connect    # the last spare was opened beside an unanswered TCP connect
 
+    cdef bint is_urgent(self, int64_t now) noexcept
     cdef int64_t due_ns(self, Connection silent) noexcept
     cdef bint is_late(self, Connection silent, int64_t now) noexcept
     cdef int plan(self, Connection silent) except -1

@@ -54,7 +54,7 @@ _MAY_EVICT = (
 # How long a step of a TLS handshake may take. A server computes each handshake that it finds, even
 # if its client has given up, so many clients that began again would keep it busy for good.
 cdef int64_t HANDSHAKE_NS = 30_000_000_000
-# The same while `Shared.is_urgent`, because a lock might expire during that time.
+# The same while `SpareTimer.is_urgent`, because a lock might expire during that time.
 cdef int64_t URGENT_HANDSHAKE_NS = 10_000_000_000
 # The minimum time after a dial before a round may end the backoff. It is short, so that a new call
 # finds a recovered server. Retries, polls and renewals would flood a proxy whose server is down, so
@@ -94,10 +94,6 @@ cdef class Shared:
     cdef int64_t jittered_ns(self, int64_t ns) except -1:
         return ns - <int64_t> (self.jitter() * (ns // 3))
 
-    cdef bint is_urgent(self, int64_t now) noexcept:
-        """Does an extended lock, or a recent release, need a connection soon?"""
-        return now < self.urgent_until_ns
-
 
 cdef class Node:
     """One server of master `index`: its only server or, with `endpoint`, a node of its Cluster."""
@@ -111,7 +107,7 @@ cdef class Node:
         self.deletes = PendingDeletes()
         self.orphans = Orphans(shared.doubts[index])
         self.counts = NodeStats()
-        self.spare_timer = SpareTimer(shared, self.health)
+        self.spare_timer = SpareTimer(shared, self.health, self.deletes)
         self.reporter = Reporter(index, self.health, self.counts)
         self.run_id = ""
 
@@ -266,7 +262,7 @@ cdef class Node:
         self.dialled_ns = now
         self.counts.reconnects += 1
         if connection.options.tls is not None:
-            step_ns = URGENT_HANDSHAKE_NS if self.shared.is_urgent(now) else HANDSHAKE_NS
+            step_ns = URGENT_HANDSHAKE_NS if self.spare_timer.is_urgent(now) else HANDSHAKE_NS
             connection.dial.step_ns = max(connection.dial.step_ns, step_ns)
         return connection
 

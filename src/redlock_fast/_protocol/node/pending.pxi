@@ -28,6 +28,7 @@ cdef class PendingDeletes:
     cdef int add(self, Round round, int item, int count) except -1:
         self.entries.append((round, item, count))
         self.any = True
+        self.newest_ns = max(self.newest_ns, round.started_at)
         return 0
 
     cdef int send(self, Connection connection, int64_t now) except -1:

@@ -13,13 +13,15 @@ cdef int64_t PROBE_NS = 1_000_000_000
 cdef int PROBE_SHARE = 4
 cdef int PROBE_TRIPS = 2
 # After this many unanswered probes a spare is opened anyway, because a firewall may drop probes.
-# Beside a handshake, which has its own time limit, that needs `Shared.is_urgent`.
+# Beside a handshake, which has its own time limit, that needs `is_urgent`.
 cdef int MAX_PROBES = 5
 # A busy Redis answers all new connections, and so probes, before it returns to the logins of those
 # that it has accepted. So after a slow step of a handshake, a spare follows an answered probe only
 # after this many times the connection's `slow_ns`, which makes 2 to 6 s. An extension or a
 # release ends that wait at once.
 cdef int BUSY_FACTOR = 3
+# How long a delete is urgent: the wait of its release, and that of a process which then exits.
+cdef int64_t URGENT_DELETE_NS = 4_000_000_000
 # A spare's handshake timeout. Below `HANDSHAKE_NS`, because no probe detects a dropped spare.
 cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
 # An unanswered TCP connect gets a spare after this time, as the kernel repeats its SYN ever later.
@@ -58,9 +60,14 @@ cdef inline bint _is_slow_login(Connection connection) noexcept:
 cdef class SpareTimer:
     """Times one node's spares and probes. In all methods, `silent` is the node's connection."""
 
-    def __cinit__(self, Shared shared, Health health):
+    def __cinit__(self, Shared shared, Health health, PendingDeletes deletes):
         self.shared = shared
         self.health = health
+        self.deletes = deletes
+
+    cdef bint is_urgent(self, int64_t now) noexcept:
+        """Does an extended lock, or a recent delete for this node, need a connection soon?"""
+        return now < max(self.shared.held_until_ns, self.deletes.newest_ns + URGENT_DELETE_NS)
 
     cdef int64_t due_ns(self, Connection silent) noexcept:
         """Return when to open the next spare or probe."""
@@ -70,7 +77,7 @@ cdef class SpareTimer:
             return NEVER
         if (
             silent.probes == MAX_PROBES and _is_slow_login(silent)
-            and not self.shared.is_urgent(self.answered_ns)     # neither then, nor since then
+            and not self.is_urgent(self.answered_ns)     # neither then, nor since then
         ):
             return self.answered_ns + BUSY_FACTOR * silent.latency.slow_ns
         cdef int64_t overdue_ns = silent.pipeline.quiet_ns + silent.latency.slow_ns
@@ -114,13 +121,13 @@ cdef class SpareTimer:
         """Make a new dial that of the spare, or of the probe that precedes a spare."""
         self.is_for_connect = silent.state == CONNECTING
         cdef int64_t probe_ns = 0 if self.is_for_connect else self._probe_ns(silent)
-        cdef bint counts_probes = silent.state == READY or self.shared.is_urgent(now)
-        cdef int earlier_probes = silent.probes if counts_probes else 0
+        cdef bint may_skip_probe = silent.state == READY or self.is_urgent(now)
+        cdef int most_probes = MAX_PROBES if may_skip_probe else MAX_PROBES - 1
         if self.is_late(silent, now):
             self.recheck_ns = now + probe_ns + silent.latency.slow_ns
         dial.tcp_ns = SPARE_TCP_NS
         dial.is_probe = probe_ns > 0 and silent.probes < MAX_PROBES
-        silent.probes = earlier_probes + 1 if dial.is_probe else 0
+        silent.probes = min(silent.probes + 1, most_probes) if dial.is_probe else 0
         self.earliest_ns = now + self.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
         if dial.is_probe:
             dial.step_ns = probe_ns + silent.latency.slow_ns

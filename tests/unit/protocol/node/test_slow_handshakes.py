@@ -40,7 +40,10 @@ def dial(engine, now, spare=False):
 
 def begin(engine, client, now):
     """Start the round of a client that is "extending" or "releasing"; none if it is "idle"."""
-    if client != "idle":
+    if client == "not waiting":  # for its release, as with `confirm_release=False`
+        engine.clean_up(Round(RELEASE, 1, [b"k"], [b"t"], -1))
+        engine.do_deferred()
+    elif client != "idle":
         command, ttl_ms = (EXTEND, 60_000) if client == "extending" else (RELEASE, -1)
         engine.start(round := Round(command, 1, [b"k"], [b"t"], ttl_ms), now)
         engine.finish(round)
@@ -129,9 +132,17 @@ def test_after_a_slow_tls_handshake_only_an_idle_client_delays_its_spare(
     assert ms - probe_ms == pytest.approx(delay_ms, abs=20)
 
 
-@pytest.mark.parametrize("client", ["extending", "releasing"])
+@pytest.mark.parametrize("client", ["extending", "releasing", "not waiting"])
 def test_an_extension_or_a_release_ends_the_delay_of_a_spare(certs, client):
     engine = engine_in_handshake(certs, "idle")
     finish_tls(engine, certs, start := T0 + 200 * MS)
     _, *end = watch(engine, start, 0, lambda ms, now: ms == 1500 and begin(engine, client, now))
     assert end == ["spare", 1500]
+
+
+def test_a_first_extension_counts_the_earlier_unanswered_probes(certs):
+    engine = engine_in_handshake(certs, "idle")
+    _, *end = watch(
+        engine, T0, None, lambda ms, now: ms == 9000 and begin(engine, "extending", now)
+    )
+    assert end == ["spare", 10_450]
