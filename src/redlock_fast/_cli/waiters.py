@@ -6,10 +6,19 @@ import re
 from typing import Final, NamedTuple
 
 from redlock_fast._cli.keys import Send, read_ttls, read_values
-from redlock_fast._protocol.scripts import MAX_ENTRIES
+from redlock_fast._protocol.scripts import (
+    ID_DIGITS,
+    MAX_ENTRIES,
+    NUMBER_DIGITS,
+    QUEUE_HEADER_PATTERN,
+    TIME_DIGITS,
+)
 
-_HEADER: Final = re.compile(rb"redlock_fast:queue (\d{13})\n")
-_ENTRY: Final = re.compile(rb"^(\d{15})([0-9a-f]{24})[01] (\d{13})\n", re.MULTILINE)
+_HEADER: Final = re.compile(QUEUE_HEADER_PATTERN.replace(b"%d+", rb"\d{%d}" % TIME_DIGITS))
+_ENTRY: Final = re.compile(
+    rb"^(\d{%d})([0-9a-f]{%d})[01] (\d{%d})\n" % (NUMBER_DIGITS, ID_DIGITS, TIME_DIGITS),
+    re.MULTILINE,
+)
 _MAX_BYTES: Final = 64 << 10  # clients of 0.2.0 store all entries
 
 

@@ -110,7 +110,7 @@ cdef class Pipeline:
     cdef Group group
     cdef readonly bint combines         # releases and extensions may be combined
     cdef bint has_combined              # a combined command has worked
-    cdef int notify_mode                # a NotifyMode: how releases notify waiters here
+    cdef int notify_mode                # when releases publish here, such as PUBLISH_NEVER
     cdef bint refuses_publish           # the last PUBLISH was refused
 
     cdef int queue(self, Round round, int item, int count, Buf* commands, int64_t now) except -1

@@ -15,8 +15,7 @@ from libc.stdlib cimport free, realloc
 from libc.string cimport memmove, memset
 
 from redlock_fast._protocol.wire.commands cimport (
-    NO_NUMSUB, NO_SCRIPT, PUBLISH_ALWAYS, PUBLISH_DENIED, PUBLISH_FAILED, PUBLISH_NEVER, RETOKEN,
-    SIGNAL, YES, call_of, load_command, meaning_of,
+    NO_SCRIPT, RETOKEN, SIGNAL, YES, call_of, load_command, meaning_of,
 )
 from redlock_fast._protocol.round.delete_result cimport note_delete_reply, note_lost_reply
 from redlock_fast._protocol.connection.dial cimport LookupResult, may_move
@@ -35,6 +34,7 @@ from redlock_fast._protocol.wire.wire cimport (
     describe_invalid, put_bulk, put_command, put_length, put_number,
 )
 
+from redlock_fast._protocol import scripts
 from redlock_fast._protocol.connection.handshake import STEPS as _STEPS
 from redlock_fast._protocol.connection.probe import probe_hello
 

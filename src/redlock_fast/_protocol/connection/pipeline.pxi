@@ -7,6 +7,12 @@ reply is never taken for that of another command.
 cdef enum:
     MAX_RESENDS = 3             # how often one command may be resent, as after NOSCRIPT
 
+cdef int PUBLISH_ALWAYS = int(scripts.PUBLISH_ALWAYS)
+cdef int PUBLISH_NEVER = int(scripts.PUBLISH_NEVER)
+cdef int NO_NUMSUB = scripts.NO_NUMSUB
+cdef int PUBLISH_DENIED = scripts.PUBLISH_DENIED
+cdef int PUBLISH_FAILED = scripts.PUBLISH_FAILED
+
 
 cdef inline void start_clock(Pipeline pipeline, int64_t now) noexcept nogil:
     """Start the reply timer before queuing a command, unless a reply is already outstanding."""

@@ -236,7 +236,7 @@ cdef class Round:
 
         Args:
             full: with the script's text instead of its hash.
-            notify_mode: a `NotifyMode`, for releases.
+            notify_mode: when a release publishes, such as `scripts.PUBLISH_NEVER`; 0 by default.
         """
         cdef int64_t number = (notify_mode or -1) if self.row.notifies else self.ttl_of(item)
         if self.script == NO_SCRIPT:

@@ -30,6 +30,14 @@ LABEL_END: Final = TOKEN_LENGTH + len(LABEL)
 LABELLED_TOKEN: Final = b"^(%x+)(" + LABEL + b"%d+ owner=[!-~]+)$"
 # Releases are published on the channel that has the lock's name plus this suffix.
 CHANNEL: Final = b":released"
+# An argument of the releases, which says when to publish.
+PUBLISH_IF_SUBSCRIBED: Final = b"0"  # the default
+PUBLISH_ALWAYS: Final = b"1"
+PUBLISH_NEVER: Final = b"2"
+# Bits in the reply to a release, for the commands that were refused; see `includes/notify.lua`.
+NO_NUMSUB: Final = 1
+PUBLISH_DENIED: Final = 2
+PUBLISH_FAILED: Final = 4
 
 # The quarantine's keys, which `handshake/greet.lua` explains.
 RUN_KEY: Final = b"redlock_fast:run"
@@ -42,8 +50,25 @@ COUNT_KEY: Final = b"redlock_fast:fence"
 QUEUE: Final = b":redlock-queue"  # follows the lock's name in the queue's key
 MAX_ENTRIES: Final = 64
 MIN_ENTRIES: Final = 16
-HEADER_BYTES: Final = 33
-LINE_BYTES: Final = 55
+QUEUE_HEADER: Final = b"redlock_fast:queue %013.0f\n"
+QUEUE_HEADER_PATTERN: Final = b"^redlock_fast:queue (%d+)\n"
+EMPTY_QUEUE: Final = QUEUE_HEADER % 0
+HEADER_BYTES: Final = len(EMPTY_QUEUE)
+NUMBER_DIGITS: Final = 15
+ID_DIGITS: Final = 24
+TIME_DIGITS: Final = 13
+ENTRY_BYTES: Final = NUMBER_DIGITS + ID_DIGITS + 1  # the last byte is the entry's kind
+LINE_BYTES: Final = ENTRY_BYTES + 1 + TIME_DIGITS + 1
+# The positions of the first and the last byte of the client's id in an entry.
+ID_START: Final = NUMBER_DIGITS + 1
+ID_END: Final = NUMBER_DIGITS + ID_DIGITS
+# The distances from a line's first byte to other bytes of that line.
+TO_NUMBER_END: Final = NUMBER_DIGITS - 1
+TO_KIND: Final = ENTRY_BYTES - 1
+TO_LEASE: Final = ENTRY_BYTES + 1
+TO_LEASE_END: Final = ENTRY_BYTES + TIME_DIGITS
+TO_LINE_END: Final = LINE_BYTES - 1
+LAST_NUMBER_END: Final = TO_NUMBER_END - LINE_BYTES  # in the last line, counted from the end
 FIRST_LINE: Final = HEADER_BYTES + 1  # the position at which the first entry begins
 MAX_BYTES: Final = HEADER_BYTES + MAX_ENTRIES * LINE_BYTES
 MIN_BYTES: Final = HEADER_BYTES + MIN_ENTRIES * LINE_BYTES

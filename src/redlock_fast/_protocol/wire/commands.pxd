@@ -46,17 +46,6 @@ cdef enum Outcome:
     TROUBLE = 7     # a failure, whose cause is in `Round.troubles`
     WANTED = 8      # the key held our token, and other clients wait for the lock
 
-# When a release publishes to waiters. `notify.lua` takes this, and replies `Refusal` bits.
-cdef enum NotifyMode:
-    PUBLISH_IF_SUBSCRIBED = 0
-    PUBLISH_ALWAYS = 1
-    PUBLISH_NEVER = 2
-
-cdef enum Refusal:
-    NO_NUMSUB = 1
-    PUBLISH_DENIED = 2
-    PUBLISH_FAILED = 4
-
 cdef enum:
     ANSWERS = 6     # the number of distinct replies: +OK, nil, 2, 1, 0, -1
     NO_SCRIPT = 0   # in place of a script's number: the command is SET

@@ -42,7 +42,7 @@ def test_script_hashes_match_their_pinned_values() -> None:
         "guarded holder": "4f937a1ddfd0da458be0ed0dd3f2eb3f0c7ab803",
         "fingerprint": "759ef6dc80edf428c37838b7bb362f9422d6532f",
         "guarded fingerprint": "b8a08c08ef86623a12beee46660e3ada373d7569",
-        "release many": "bf66e355e83ff50a56d06701189fc6c5ac75345a",
+        "release many": "bd2c08faaee4505dd472b0db49600f30389f573f",
         "peek many": "bfe48b086f7247300b23252c352cdcbde804fb3b",
         "guarded peek many": "09e1501b96eda01339698f943665d429ba6f2cff",
         "extend many": "34f9e688cc867a71b2867cf3e4a1c6243d939884",
@@ -89,7 +89,7 @@ def test_plain_lock_scripts_access_only_their_first_key(script: scripts.Script) 
 @pytest.mark.case("C81")
 @each_plain
 def test_plain_lock_scripts_compare_the_token_on_the_server(script: scripts.Script) -> None:
-    publish = Loader(scripts.__file__).text("includes/publish.lua")
+    publish = Loader(scripts.__file__, vars(scripts)).text("includes/publish.lua")
     lines = script.text.decode("ascii").replace(publish, "").split("\n")
     returned = {
         line.rpartition("return ")[2].removesuffix(" end") for line in lines if "return" in line

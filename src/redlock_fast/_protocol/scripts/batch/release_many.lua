@@ -1,7 +1,7 @@
 -- Deletes each key that holds its token, and notifies the waiting clients.
 --
 -- KEYS[i]      a lock's key
--- ARGV[1]      when to publish: 1 always, 2 never, 0 if the channel has a subscriber
+-- ARGV[1]      PUBLISH_IF_SUBSCRIBED, PUBLISH_ALWAYS or PUBLISH_NEVER
 -- ARGV[i + 1]  the token for KEYS[i]; labels are ignored, both here and in the key
 --
 -- Replies  a status with a character for each key:
@@ -9,7 +9,7 @@
 --            2  the same, and a waiting client got the message
 --            0  the key holds another string
 --            -  there is no such key, or it has another type, for which lock/release.lua replies 0
---          and then a digit, the sum of the `Refusal` bits; see includes/notify.lua
+--          and then a digit, the sum of the bits of the refused commands; see includes/notify.lua
 
 local keys, argv = KEYS, ARGV
 local results = redis.call('mget', unpack(keys))
@@ -39,10 +39,11 @@ if n > 0 and redis.call('del', unpack(owned)) < n then
 end
 
 include '../includes/publish.lua'
-if n > 0 and argv[1] ~= '2' then
+if n > 0 and argv[1] ~= PUBLISH_NEVER then
   -- NUMSUB replies each channel and its count. Without a count, the message is published.
-  local counts = argv[1] == '0' and redis.pcall('pubsub', 'numsub', unpack(channels)) or {}
-  if counts.err then blind = 1 end
+  local counts = argv[1] == PUBLISH_IF_SUBSCRIBED
+    and redis.pcall('pubsub', 'numsub', unpack(channels)) or {}
+  if counts.err then blind = NO_NUMSUB end
   for j = 1, n do
     if counts[2 * j] ~= 0 and results[places[j]] == '1' and publish(channels[j], '') then
       results[places[j]] = '2'

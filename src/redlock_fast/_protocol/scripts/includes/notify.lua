@@ -1,11 +1,11 @@
 -- Tells the waiting clients that the lock is free, and ends the script.
 --
 -- Needs    KEYS[1]  the lock's key; the channel is its name followed by CHANNEL
---          ARGV[2]  when to publish: 1 always, 2 never; if absent, if the channel has a subscriber
--- Replies  1, or 2 if a client got the message; plus 4 times the sum of the `Refusal` bits:
---            1  the server refused NUMSUB
---            2  the ACL forbids PUBLISH on this channel
---            4  PUBLISH itself failed
+--          ARGV[2]  PUBLISH_ALWAYS or PUBLISH_NEVER; if absent, it publishes only to a subscriber
+-- Replies  1, or 2 if a client got the message; plus 4 times the sum of these bits:
+--            NO_NUMSUB       the server refused NUMSUB
+--            PUBLISH_DENIED  the ACL forbids PUBLISH on this channel
+--            PUBLISH_FAILED  PUBLISH itself failed
 
 local channel, blind = KEYS[1] .. CHANNEL, 0
 if not ARGV[2] then
@@ -13,8 +13,8 @@ if not ARGV[2] then
   -- a cluster.
   local subscribers = redis.pcall('pubsub', 'numsub', channel)[2]
   if subscribers == 0 then return 1 end
-  if not subscribers then blind = 1 end
-elseif ARGV[2] == '2' then
+  if not subscribers then blind = NO_NUMSUB end
+elseif ARGV[2] == PUBLISH_NEVER then
   return 1
 end
 

@@ -10,11 +10,10 @@
 --     redlock_fast:queue <when the key expires>\n      HEADER_BYTES
 --     <entry> <when its lease ends>\n                  LINE_BYTES each, in byte order
 --
---     in a line  in `lines`, from `at`  content
---      1 to 15   at      to at + 14     the entry's number, in decimal digits
---     16 to 39   at + 15 to at + 38     the entry's client id, in hex digits
---     40         at + 39                the entry's kind: 1 (exclusive) or 0 (reader)
---     42 to 54   at + 41 to at + 53     when its lease ends
+-- An entry has its number (NUMBER_DIGITS decimal digits), its client's id (ID_DIGITS hex digits),
+-- and its kind: 1 (exclusive) or 0 (reader). For example, this line is the reader with number 7:
+--
+--     00000000000000709f3c2a1b4d5e6f708192a3b0 1767225600000
 --
 -- An entry is eligible if none sorts before it where one of the two is exclusive.
 --
@@ -41,11 +40,11 @@ local value = redis.pcall('get', key)
 if type(value) == 'table' then
   return string.find(value.err, 'WRONGTYPE', 1, true) and foreign or value
 end
-local old = value or 'redlock_fast:queue 0000000000000\n'
+local old = value or EMPTY_QUEUE
 local expiry = #old % LINE_BYTES == HEADER_BYTES
-  and tonumber(old:match('^redlock_fast:queue (%d+)\n') or '')
+  and tonumber(old:match(QUEUE_HEADER_PATTERN) or '')
 if not expiry then return foreign end
 
 include 'clock.lua'
 local now = clock()
-local function ends(lines, at) return tonumber(lines:sub(at + 41, at + 53)) end
+local function ends(lines, at) return tonumber(lines:sub(at + TO_LEASE, at + TO_LEASE_END)) end

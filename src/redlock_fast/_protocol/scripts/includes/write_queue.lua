@@ -13,9 +13,9 @@ local function front(lines, since)
   local found, at = '', FIRST_LINE
   while at < #lines do
     if ends(lines, at) >= since then
-      local exclusive = lines:sub(at + 39, at + 39) == '1'
+      local exclusive = lines:sub(at + TO_KIND, at + TO_KIND) == '1'
       if exclusive and found ~= '' then break end
-      found = found .. lines:sub(at, at + 54)
+      found = found .. lines:sub(at, at + TO_LINE_END)
       if exclusive then return found, at + LINE_BYTES end
     end
     at = at + LINE_BYTES
@@ -39,16 +39,16 @@ end
 include 'publish.lua'
 -- Each client has a channel of its own, which is named after its id.
 local function notify(entry, prefix)
-  publish(key .. ':' .. entry:sub(16, 39) .. CHANNEL, prefix .. entry)
+  publish(key .. ':' .. entry:sub(ID_START, ID_END) .. CHANNEL, prefix .. entry)
 end
 
 -- The entries at the front of the old queue were told before, and the caller gets a reply.
 local woken = front(old, 0)
 for at = 1, #eligible, LINE_BYTES do
-  local entry = eligible:sub(at, at + 39)
+  local entry = eligible:sub(at, at + TO_KIND)
   if entry ~= me and not woken:find(entry, 1, true) then
     notify(entry, '')
-    local second = entry:sub(40) == '1' and new:sub(rest, rest + 39) or ''
-    if second:sub(16, 15 + EARLY_LENGTH) == EARLY then notify(second, SECOND) end
+    local second = entry:sub(ENTRY_BYTES) == '1' and new:sub(rest, rest + TO_KIND) or ''
+    if second:sub(ID_START, NUMBER_DIGITS + EARLY_LENGTH) == EARLY then notify(second, SECOND) end
   end
 end

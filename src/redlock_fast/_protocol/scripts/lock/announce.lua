@@ -2,7 +2,7 @@
 --
 -- KEYS[1]  the lock's key
 -- ARGV[1]  unused
--- ARGV[2]  when to publish: 1 always, 2 never; if absent, if the channel has a subscriber
+-- ARGV[2]  PUBLISH_ALWAYS or PUBLISH_NEVER; if absent, it publishes only to a subscriber
 --
 -- Replies  1 or more  there is no such key; see includes/notify.lua
 --          0          the key exists, or cannot be read

@@ -2,7 +2,7 @@
 --
 -- KEYS[1]  the lock's key
 -- ARGV[1]  our token; labels are ignored, both here and in the key
--- ARGV[2]  when to publish: 1 always, 2 never; if absent, if the channel has a subscriber
+-- ARGV[2]  PUBLISH_ALWAYS or PUBLISH_NEVER; if absent, it publishes only to a subscriber
 --
 -- Replies   1  the key was deleted
 --           2    the same, and a waiting client got the message

@@ -7,8 +7,8 @@
 
 local foreign = 1
 include '../includes/read_queue.lua'
-for at = #old - 54, FIRST_LINE, -LINE_BYTES do
-  local counts = me ~= WRITERS_ONLY or old:sub(at + 39, at + 39) == '1'
-  if counts and ends(old, at) >= now then return old:sub(at, at + 14) + 1 end
+for at = #old - TO_LINE_END, FIRST_LINE, -LINE_BYTES do
+  local counts = me ~= WRITERS_ONLY or old:sub(at + TO_KIND, at + TO_KIND) == '1'
+  if counts and ends(old, at) >= now then return old:sub(at, at + TO_NUMBER_END) + 1 end
 end
 return 1

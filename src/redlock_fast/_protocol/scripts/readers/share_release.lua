@@ -2,7 +2,7 @@
 --
 -- KEYS[1]  the lock's key; includes/read_readers.lua has its format
 -- ARGV[1]  our token
--- ARGV[2]  when to publish: 1 always, 2 never; if absent, if the channel has a subscriber
+-- ARGV[2]  PUBLISH_ALWAYS or PUBLISH_NEVER; if absent, it publishes only to a subscriber
 --
 -- Replies   1    our token was removed, and the key too if we were the last reader
 --           2    the key was deleted, and a waiting client got the message
