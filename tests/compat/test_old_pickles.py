@@ -7,6 +7,7 @@ import copy
 import io
 import json
 import pickle
+import re
 import sys
 from base64 import b64decode, b64encode
 from pathlib import Path
@@ -112,6 +113,14 @@ def test_an_assigned_script_and_auto_renewal_are_kept(load, masters):
         # A timeout above `expire` would raise if `auto_renewal` had been lost.
         assert lock.acquire(timeout=200)
         lock.release()
+
+
+def test_new_pickles_name_only_modules_that_the_previous_release_has():
+    def modules(pickles):
+        return [set(re.findall(rb"redlock_fast[\w.]+", b64decode(each))) for each in pickles]
+
+    stored = json.loads(Path(__file__).with_name("pickles-0.15.0.json").read_text())
+    assert modules(map(dump, samples().values())) == modules(stored.values())
 
 
 if __name__ == "__main__":

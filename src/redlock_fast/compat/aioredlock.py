@@ -86,7 +86,7 @@ warn_of_mismatch("aioredlock")
 
 # This module also serves as the original's submodule, for `import aioredlock.errors`.
 errors = sys.modules[__name__]
-alias_module(direct_redlock, "direct", "direct_redlock")
+alias_module(direct_redlock, AsyncDirect, "direct_redlock", "direct")
 
 # Ignored aioredis pool options. `_OF_POOLS` are harmless; `_HOOKS` could alter commands, and warn.
 _OF_POOLS = {"loop", "maxsize", "minsize", "parser"}

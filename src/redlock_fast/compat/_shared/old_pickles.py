@@ -17,13 +17,15 @@ __all__ = ["alias_module", "pickled_as"]
 T = TypeVar("T", bound=type)
 
 
-def alias_module(module: ModuleType, *old_names: str) -> None:
+def alias_module(module: ModuleType, kind: type, *old_names: str) -> None:
     """Let pickles find `module` under the names that it had directly in `compat._shared`.
 
     A pickle imports its drop-in before it looks for the classes of that object's attributes.
+    New pickles of the module's class `kind` use the first name, so earlier releases can load them.
     """
     for name in old_names:
         sys.modules[f"redlock_fast.compat._shared.{name}"] = module
+    kind.__module__ = f"redlock_fast.compat._shared.{old_names[0]}"
 
 
 def pickled_as(*names: str, optional: tuple[str, ...] = ()) -> Callable[[T], T]:

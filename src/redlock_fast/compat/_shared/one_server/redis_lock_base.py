@@ -33,7 +33,7 @@ from redlock_fast.errors import ConfigurationError, NoQuorum
 
 __all__ = ["BaseLock", "HeldBy"]
 
-alias_module(redis_lock_state, "redis_lock_state")
+alias_module(redis_lock_state, Held, "redis_lock_state")
 
 log = logging.getLogger("redlock_fast")
 
