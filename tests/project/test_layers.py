@@ -51,6 +51,14 @@ def test_every_layer_has_a_row_in_the_design_page():
     assert set(rows()) == {layer(module(path)) for path in FILES}
 
 
+@pytest.mark.parametrize("package", ["_locking", "_io", "_protocol", "compat/_shared"])
+def test_the_diagram_shows_every_folder(package):
+    shown = re.findall(r'class="part"[^>]*>(\w+)<', (ROOT / "docs" / "layers.svg").read_text())
+    folders = {path.parent.name for path in (SOURCES / package).glob("*/__init__.py")}
+    assert folders
+    assert folders <= set(shown)
+
+
 def test_each_layer_imports_only_from_lower_layers():
     row = rows()
     wrong = [

@@ -11,7 +11,7 @@ PACKAGE = ROOT / "src" / "redlock_fast"
 SUFFIXES = (".py", ".pyx", ".pxi", ".pxd")
 NUMBERS = {
     "safety.md": [1, 2, 3, 7, 8, 11, 14, 15, 16, 17, 18, 19, 20],
-    "design.md": [4, 5, 6, 9, 10, 12, 13],
+    "internals/availability.md": [4, 5, 6, 9, 10, 12, 13],
 }
 
 
@@ -46,6 +46,16 @@ def is_defined(name: str, sources: dict[Path, str]) -> bool:
 @pytest.mark.parametrize("page", NUMBERS)
 def test_each_rule_keeps_its_number_and_its_page(page: str) -> None:
     assert [number for number, _ in rules_of(page)] == NUMBERS[page]
+
+
+def test_the_design_page_lists_every_rule_by_its_title() -> None:
+    page = (ROOT / "docs" / "design.md").read_text("utf-8")
+    listed = re.findall(r"^\| \[(\d+)\]\(([^#]+)#.*\) \| (.*)\. \|$", page, re.MULTILINE)
+    assert listed == [
+        (str(number), name, rule.partition("\n")[0])
+        for name in NUMBERS
+        for number, rule in rules_of(name)
+    ]
 
 
 @pytest.mark.parametrize("page", NUMBERS)

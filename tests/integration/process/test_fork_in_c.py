@@ -220,7 +220,7 @@ def test_an_asyncio_client_works_in_a_child_and_holds_no_lock_of_the_parent(
         await client.aclose()
 
     # Let the last master's reply be read. On the portable backend it wakes a Python thread, and a
-    # child hangs if C code forks while a thread waits for the GIL (docs/design.md).
+    # child hangs if C code forks while a thread waits for the GIL (an accepted fault).
     loop.run_until_complete(asyncio.sleep(0.05))
     eventually(_others_sleep)
     in_child(lambda: asyncio.run(child()), _c.fork)

@@ -2,7 +2,7 @@
 
 A kept connection must lead to the same decision as a new one. So each query ends with *checks*:
 commands that show whether the server has room for the connection, and whether it is cut off from
-its peers. "One lookup" in docs/design.md lists the rules.
+its peers. docs/internals/lookups.md lists the rules.
 
 The pool has no thread or timer, so connections expire only at the next lookup. Nor has it a lock,
 because a signal handler or finalizer may close it. A thread uses a connection only after it has
