@@ -35,11 +35,11 @@ from caller import MAX_DEPTH, Caller, World, finish
 from members import AWAITED, BLOCKING
 
 # The first TLS client imports this. Under gevent, real threads that import any module together can
-# hang in its import lock, also without our package. docs/reference/limits.md states that limit.
+# hang in its import lock, also without our package. See docs/reference/rare-limits.md.
 import redlock_fast._config.tls
 
 if TRIAL.style == "gevent":
-    # The first call imports this, and a finalizer could find it half loaded. See "Known limits".
+    # The first call imports this, and a finalizer could find it half loaded. An accepted fault.
     import redlock_fast._platform.green  # noqa: F401
 
     # Otherwise gevent records each real thread that logs, and may fail to remove it at exit.

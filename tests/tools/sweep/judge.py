@@ -160,7 +160,7 @@ def must_survive(case):
         return not case.waits
     if (case.operation, case.transport) == ("short_wait", "tcp"):
         # Without TLS, an acquire replaces a silent connection only after 400 to 600 ms, which is
-        # too late for this 500 ms wait (see docs/reference/limits.md).
+        # too late for this 500 ms wait (see docs/reference/rare-limits.md).
         return False
     is_simple = (case.state, case.load, case.servers) == ("warm", "alone", "one")
     return is_simple and case.faults == (("silence", "idle"),)
@@ -327,7 +327,7 @@ def ending_limit(case):
         return 0
     closes = case.operation == "close" or case.caller == "asyncio"
     # A server that is down never got the key. With the healthy one, it makes a majority without the
-    # key, so `close` waits only briefly for the third (see docs/reference/limits.md).
+    # key, so `close` waits only briefly for the third (docs/reference/rare-limits.md).
     if closes and case.caller != "dropin" and case.servers not in ONE_DOWN:
         return case.reply_limit_s
     return ROOM + 0.4
