@@ -213,14 +213,26 @@ def test_every_setting_has_a_row_in_the_settings_reference() -> None:
     assert set(re.findall(r"\w+", rows)) == names - {"self", "masters", "resource"}
 
 
-def test_the_local_links_of_the_readme_point_to_existing_files_and_headings() -> None:
-    """Only the README needs this test, because Sphinx checks the links of the pages in docs/."""
-    links = re.findall(r"\]\((?!http)([^)#]+)#?([^)]*)\)", (ROOT / "README.md").read_text())
+@pytest.mark.parametrize(
+    "name", ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "spec/README.md"]
+)
+def test_local_links_point_to_existing_files_and_headings(name: str) -> None:
+    """Sphinx checks the links of the pages in docs/, but these are also read outside the site."""
+    source = ROOT / name
+    links = re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", source.read_text())
     assert links
     for path, anchor in links:
-        headings = re.findall(r"^#+ (.*)", (ROOT / path).read_text(), re.MULTILINE)
+        target = source.parent / path if path else source
+        headings = re.findall(r"^#+ (.*)", target.read_text(), re.MULTILINE)
         anchors = [re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in headings]
         assert anchor in ("", *anchors), path
+
+
+def test_the_pages_that_messages_and_comments_name_exist() -> None:
+    sources = [path for path in (ROOT / "src").rglob("*.p*") if path.suffix != ".pyc"]
+    named = {page for path in sources for page in re.findall(r"docs/[\w/-]+\.md", path.read_text())}
+    assert "docs/reference/drop-ins.md" in named
+    assert [page for page in named if not (ROOT / page).is_file()] == []
 
 
 @pytest.mark.case("C183")
