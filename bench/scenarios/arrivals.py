@@ -4,7 +4,7 @@ This shows how long the requests of a service wait for a shared lock, with an or
 with its [drop-in](../guides/migrating.md). Calls arrive at random in 8 processes of 4 threads, and
 hold the lock for 10 to 30 ms. The holds add up to 30% or 70% of the time. The servers use TLS, and
 are 1 ms away; redlock-py and its drop-in have three, and the others one. Locks expire after 10 s,
-and all other settings are the defaults unless stated. The row "redlock_fast" is the native client,
+and all other settings are the defaults unless stated. The row "redlock_fast" is the main API,
 with `lock(name, wait=math.inf)`.
 
 All libraries get the same calls. An original and its drop-in run at the same time, each with its
@@ -14,7 +14,7 @@ decide a p99, so other arrivals can move it by a third or more.
 
 At 70% use, the drop-ins' median wait can be 40% longer than python-redis-lock's, and their p99 can
 be twice as long. Their processes take turns, however many callers each has, while python-redis-lock
-queues each caller. They also lack the native client's
+queues each caller. They also lack the main API's
 [hand-overs](../guides/waiting.md#local-hand-over).
 
 "Commands" are those sent to one server for each granted lock. The last column adds the commands
@@ -212,5 +212,5 @@ def run(effort: Effort) -> Iterator[Item]:
         ratio = found["drop-in for redis-py"].p99_ms / peer_ms
         yield Figure(f"{load}: drop-in's p99 / python-redis-lock", ratio, at_least=0.5, at_most=1.5)
         ratio = found["redlock_fast"].p99_ms / peer_ms
-        yield Figure(f"{load}: native client's p99 / python-redis-lock", ratio, at_most=1.1)
+        yield Figure(f"{load}: main API's p99 / python-redis-lock", ratio, at_most=1.1)
     yield readme_table(loads)

@@ -289,7 +289,7 @@ _NO_EXPIRY = (
 )
 
 _CHOSEN_TOKEN = (
-    "on a contended name, keep the original, or use the native API's owner if you only need to "
+    "on a contended name, keep the original, or use the main API's owner if you only need to "
     "name the holder"
 )
 
