@@ -77,8 +77,9 @@ cdef class Health:
 cdef class PendingDeletes:
     cdef readonly object entries        # deque of (round, first item, count)
     cdef bint any                       # `entries` is not empty
-    cdef int64_t newest_ns              # the start of the newest delete that has had to wait
+    cdef int64_t urgent_until_ns        # until then, a lock's delete needs a connection soon
 
+    cdef void note_waiting(self, Round round) noexcept
     cdef int add(self, Round round, int item, int count) except -1
     cdef int send(self, Connection connection, int64_t now) except -1
     cdef int drop_expired(self, int64_t now) except -1

@@ -7,6 +7,9 @@ cdef enum:
     DELETES_AT_ONCE = 256       # the most pending deletes in one ticket
     ROOM = 1024                 # in-flight capacity that pending deletes leave for other commands
 
+# How long a delete is urgent: the wait of its release, and that of a process which then exits.
+cdef int64_t URGENT_DELETE_NS = 4_000_000_000
+
 
 # Not a named tuple, whose constructor is Python code: that must not run under the client's lock.
 @cython.final
@@ -25,10 +28,15 @@ cdef class PendingDeletes:
     def __cinit__(self):
         self.entries = deque(maxlen=MAX_DELETES)
 
+    cdef void note_waiting(self, Round round) noexcept:
+        """Note that `round` waits for a connection, which is urgent if it deletes a lock."""
+        if round.must_arrive and not round.row.advisory:
+            self.urgent_until_ns = max(self.urgent_until_ns, round.started_at + URGENT_DELETE_NS)
+
     cdef int add(self, Round round, int item, int count) except -1:
         self.entries.append((round, item, count))
         self.any = True
-        self.newest_ns = max(self.newest_ns, round.started_at)
+        self.note_waiting(round)
         return 0
 
     cdef int send(self, Connection connection, int64_t now) except -1:

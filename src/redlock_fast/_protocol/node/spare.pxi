@@ -20,8 +20,6 @@ cdef int MAX_PROBES = 5
 # after this many times the connection's `slow_ns`, which makes 2 to 6 s. An extension or a
 # release ends that wait at once.
 cdef int BUSY_FACTOR = 3
-# How long a delete is urgent: the wait of its release, and that of a process which then exits.
-cdef int64_t URGENT_DELETE_NS = 4_000_000_000
 # A spare's handshake timeout. Below `HANDSHAKE_NS`, because no probe detects a dropped spare.
 cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
 # An unanswered TCP connect gets a spare after this time, as the kernel repeats its SYN ever later.
@@ -67,7 +65,7 @@ cdef class SpareTimer:
 
     cdef bint is_urgent(self, int64_t now) noexcept:
         """Does an extended lock, or a recent delete for this node, need a connection soon?"""
-        return now < max(self.shared.held_until_ns, self.deletes.newest_ns + URGENT_DELETE_NS)
+        return now < max(self.shared.held_until_ns, self.deletes.urgent_until_ns)
 
     cdef int64_t due_ns(self, Connection silent) noexcept:
         """Return when to open the next spare or probe."""

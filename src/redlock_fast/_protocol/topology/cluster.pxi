@@ -145,8 +145,7 @@ cdef class Cluster(Master):
             return self._abandon(command, None, "MOVED", "the nodes disagree about a slot's owner")
         if node is not None and not self._must_wait(round, command.item, node):
             node.parked.append(command)
-            if round.must_arrive:
-                node.deletes.newest_ns = max(node.deletes.newest_ns, round.started_at)
+            node.deletes.note_waiting(round)
         elif is_open(round) and (node is not None or self.looking or not self._is_fresh(now)):
             command.asking = False
             self.unrouted.append(command)

@@ -24,6 +24,7 @@ from redlock_fast._protocol.connection.dial import LookupResult
 from redlock_fast._protocol.connection.probe import probe_hello
 from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
+from redlock_fast._protocol.wire.commands import LEAVE
 
 PROBE = probe_hello("127.0.0.1")
 
@@ -92,6 +93,26 @@ def test_a_handshake_whose_probes_go_unanswered_gets_no_spare_and_lasts_30_secon
     probes, *end = watch(engine_in_handshake(certs, "idle"), T0)
     assert probes == list(range(450, 30_000, 1000))
     assert end == ["ended", 30_000]
+
+
+@pytest.mark.parametrize(
+    ("command", "asked", "limit_ms"),
+    [(RELEASE, 0b01, 10_000), (RELEASE, 0b10, 30_000), (LEAVE, 0b01, 30_000)],
+    ids=["its own release", "another server's release", "leaving a wait queue"],
+)
+def test_only_a_release_on_that_server_shortens_a_handshake(certs, command, asked, limit_ms):
+    engine = make_engine(masters=[certs.url(7001), certs.url(7002)], timeouts=Timeouts.adaptive())
+    engine.start(round := Round(command, 2, [b"k"], [b"t"], -1, asked), T0)
+    engine.finish(round)
+    dial(engine, T0)
+    for ms, is_open in (limit_ms - 10, True), (limit_ms, False):
+        engine.tick(T0 + ms * MS)
+        assert (connection_of(engine, 0) is not None) == is_open
+
+
+def test_a_handshake_right_after_the_clock_has_started_lasts_30_seconds(certs):
+    dial(engine := make_engine(masters=[certs.url(7001)], timeouts=Timeouts.adaptive()), 1000 * MS)
+    assert watch(engine, 1000 * MS)[1:] == ("ended", 30_000)
 
 
 def test_a_client_that_extends_locks_opens_a_spare_after_five_unanswered_probes(certs):
