@@ -8,6 +8,7 @@ import io
 import json
 import pickle
 import re
+import subprocess
 import sys
 from base64 import b64decode, b64encode
 from pathlib import Path
@@ -121,6 +122,28 @@ def test_new_pickles_name_only_modules_that_the_previous_release_has():
 
     stored = json.loads(Path(__file__).with_name("pickles-0.15.0.json").read_text())
     assert modules(map(dump, samples().values())) == modules(stored.values())
+
+
+SECOND_IMPORT = """
+import functools, pickle, sys
+from unittest import mock
+import redlock_fast.compat.redlock
+with mock.patch.dict(sys.modules):
+    from redlock_fast.compat import aioredlock, redis_lock
+import redlock_fast.compat.redis_lock
+from redlock_fast.compat._shared.one_server.redis_lock_state import Held
+from redlock_fast.compat.aioredlock import AsyncDirect
+for kind in Held, AsyncDirect:
+    assert pickle.loads(pickle.dumps(kind)) is kind
+    path = [*kind.__module__.split(".")[1:], kind.__name__]
+    assert functools.reduce(getattr, path, redlock_fast) is kind
+"""
+
+
+@pytest.mark.extra
+def test_a_moved_class_is_found_by_import_and_by_attribute_after_a_second_import():
+    """pickle imports a class's module, and dill follows the attributes of its packages."""
+    subprocess.run([sys.executable, "-c", SECOND_IMPORT], check=True, timeout=40)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 __all__ = ["alias_module", "pickled_as"]
 
 T = TypeVar("T", bound=type)
+_PACKAGE = "redlock_fast.compat._shared"
 
 
 def alias_module(module: ModuleType, kind: type, *old_names: str) -> None:
@@ -23,9 +24,11 @@ def alias_module(module: ModuleType, kind: type, *old_names: str) -> None:
     A pickle imports its drop-in before it looks for the classes of that object's attributes.
     New pickles of the module's class `kind` use the first name, so earlier releases can load them.
     """
+    module = sys.modules[module.__name__]  # after a second import, `kind` is from the newest copy
     for name in old_names:
-        sys.modules[f"redlock_fast.compat._shared.{name}"] = module
-    kind.__module__ = f"redlock_fast.compat._shared.{old_names[0]}"
+        sys.modules[f"{_PACKAGE}.{name}"] = module
+        setattr(sys.modules[_PACKAGE], name, module)  # dill looks there
+    kind.__module__ = f"{_PACKAGE}.{old_names[0]}"
 
 
 def pickled_as(*names: str, optional: tuple[str, ...] = ()) -> Callable[[T], T]:
