@@ -41,14 +41,10 @@ from support.helpers import (
     vacate,
     values_of,
 )
+from support.interrupts import ignore_in_other_finalizers
 
 from redlock_fast import ClosedError, Lock, NoQuorum, Redlock
 from redlock_fast.testing import LocalMasters
-
-# The handler may run inside a weakref callback, where Python ignores its exception.
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:Exception ignored in. <function Weak:pytest.PytestUnraisableExceptionWarning"
-)
 
 T = TypeVar("T")
 
@@ -98,7 +94,8 @@ class Alarm:
 
 
 @pytest.fixture
-def alarm() -> Iterator[Alarm]:
+def alarm(monkeypatch: pytest.MonkeyPatch) -> Iterator[Alarm]:
+    ignore_in_other_finalizers(monkeypatch, Rung)
     alarm = Alarm()
     before = {number: signal.signal(number, alarm.ring) for number in (signal.SIGALRM, _OTHER)}
     yield alarm
@@ -229,11 +226,6 @@ def _storm(
 
 
 @pytest.mark.sampled
-# A signal that comes in a finalizer of the standard library raises there, and is swallowed.
-@pytest.mark.filterwarnings(
-    r"ignore:Exception ignored in. <function (Weak\w+|Popen)\."
-    ":pytest.PytestUnraisableExceptionWarning"
-)
 @pytest.mark.case("C101")
 @pytest.mark.case("C102")
 @pytest.mark.parametrize("verb", VERBS)

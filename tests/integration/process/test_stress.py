@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from support.certs import Certs
 from support.helpers import MakeClient, are_clean, eventually
+from support.interrupts import ignore_in_other_finalizers
 from support.tls_front import MakeTlsFront
 
 from redlock_fast import ClosedError, Lock, NoQuorum, Redlock
@@ -157,11 +158,6 @@ def _strike(masters: LocalMasters, crowd: Crowd, draw: random.Random) -> None:
         crowd.interrupted(draw)
 
 
-# A signal that comes in a finalizer of other code raises there, and is swallowed.
-@pytest.mark.filterwarnings(
-    r"ignore:Exception ignored in. <function (Weak\w+|Popen|_HiredisParser)\."
-    ":pytest.PytestUnraisableExceptionWarning"
-)
 @pytest.mark.extra
 @pytest.mark.case("C70")
 @pytest.mark.case("C100")
@@ -192,6 +188,7 @@ def test_threads_never_share_a_lock_or_leave_a_key_while_masters_fail_at_random(
     masters = make_local_masters(5, args=args)
     fronts = [make_tls_front(masters[i], identity=certs.names) for i in (1, 2)]
     monkeypatch.setattr(socket, "getaddrinfo", _look_up)
+    ignore_in_other_finalizers(monkeypatch, _Alarm)
     # `_Alarm` inside `logging` can leave a log handler's lock held, which blocks all workers.
     monkeypatch.setattr(logging.getLogger("redlock_fast"), "filters", [_is_from_other_thread])
     places = [
