@@ -232,7 +232,10 @@ def token(value: str | bytes) -> bytes:
 def not_native(expected: str, value: object) -> TypeError:
     """Return an error that names the value's module, since drop-ins have the same class names."""
     kind = f"{type(value).__module__}.{_kind(value)}".removeprefix("builtins.")
-    return TypeError(f"expected a {expected}, not {kind}: this needs the class of the main API")
+    return TypeError(
+        f"expected a {expected}, not {kind}: this needs the class of the main API, "
+        "from redlock_fast or redlock_fast.asyncio"
+    )
 
 
 def _kind(value: object) -> str:

@@ -85,7 +85,10 @@ def lose(target: BaseLock | BaseClient, resource: str | bytes | None = None) -> 
     elif isinstance(target, BaseClient) and resource is not None:
         hold = target._session_now().queues.holds.get(resource_key(resource, target._prefix))
     else:
-        raise TypeError("expected a Lock, or a Redlock client and a resource, of the main API")
+        raise TypeError(
+            "expected a Lock, or a Redlock client and a resource, "
+            "from redlock_fast or redlock_fast.asyncio"
+        )
     if hold is None or hold.state is not HELD:
         raise ValueError(f"lock {shown(resource)} is not held")
     target._session.lose(hold, "foreign")

@@ -50,13 +50,13 @@ COUNT_KEY: Final = b"redlock_fast:fence"
 QUEUE: Final = b":redlock-queue"  # follows the lock's name in the queue's key
 MAX_ENTRIES: Final = 64
 MIN_ENTRIES: Final = 16
-QUEUE_HEADER: Final = b"redlock_fast:queue %013.0f\n"
+TIME_DIGITS: Final = 13
+QUEUE_HEADER: Final = b"redlock_fast:queue %%0%d.0f\n" % TIME_DIGITS
 QUEUE_HEADER_PATTERN: Final = b"^redlock_fast:queue (%d+)\n"
 EMPTY_QUEUE: Final = QUEUE_HEADER % 0
 HEADER_BYTES: Final = len(EMPTY_QUEUE)
 NUMBER_DIGITS: Final = 15
 ID_DIGITS: Final = 24
-TIME_DIGITS: Final = 13
 ENTRY_BYTES: Final = NUMBER_DIGITS + ID_DIGITS + 1  # the last byte is the entry's kind
 LINE_BYTES: Final = ENTRY_BYTES + 1 + TIME_DIGITS + 1
 # The positions of the first and the last byte of the client's id in an entry.
