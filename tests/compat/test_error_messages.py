@@ -41,5 +41,5 @@ def test_the_native_api_says_that_it_takes_no_drop_in(masters, client):
             lambda: list(Collector({"shop": manager}).collect()),
             lambda: instrument({"shop": manager}),
         ):
-            with pytest.raises(TypeError, match=r"not redlock_fast\.compat\..* from redlock_fast or"):
+            with pytest.raises(TypeError, match=r"not redlock_fast\.compat\..* API, from redlock"):
                 call()

@@ -124,6 +124,13 @@ def test_new_pickles_name_only_modules_that_the_previous_release_has():
     assert modules(map(dump, samples().values())) == modules(stored.values())
 
 
+def test_a_locks_local_loads_in_a_process_that_has_not_imported_its_drop_in():
+    program = "import pickle, sys; print(pickle.load(sys.stdin.buffer).token)"
+    local = pickle.dumps(samples()["redis_lock"].local)
+    printed = subprocess.check_output([sys.executable, "-c", program], input=local, timeout=40)
+    assert printed.strip() == b"b'token'"
+
+
 SECOND_IMPORT = """
 import functools, pickle, sys
 from unittest import mock

@@ -29,6 +29,7 @@ from redlock_fast._config.masters import listed
 from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol.round.rules import NS_PER_MS
 from redlock_fast.compat._shared.backend import Grant, Granted
+from redlock_fast.compat._shared.direct_redlock import AsyncDirect
 from redlock_fast.compat._shared.fast_path import keep_alive, native
 from redlock_fast.compat._shared.fast_path.eligibility import is_client
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast
@@ -36,10 +37,8 @@ from redlock_fast.compat._shared.fast_path.logins import options_of
 from redlock_fast.compat._shared.fast_path.native import shown
 from redlock_fast.compat._shared.fast_path.pools import why_not_plain
 from redlock_fast.compat._shared.fast_path.releases import release, stop_background
-from redlock_fast.compat._shared.old_pickles import alias_module, pickled_as
+from redlock_fast.compat._shared.old_pickles import pickled_as
 from redlock_fast.compat._shared.paths import TRACED, DropIn
-from redlock_fast.compat._shared.several_servers import direct_redlock
-from redlock_fast.compat._shared.several_servers.direct_redlock import AsyncDirect
 from redlock_fast.compat._shared.several_servers.masters import servers
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, retrying, timeouts_of
@@ -86,7 +85,6 @@ warn_of_mismatch("aioredlock")
 
 # This module also serves as the original's submodule, for `import aioredlock.errors`.
 errors = sys.modules[__name__]
-alias_module(direct_redlock, AsyncDirect, "direct_redlock", "direct")
 
 # Ignored aioredis pool options. `_OF_POOLS` are harmless; `_HOOKS` could alter commands, and warn.
 _OF_POOLS = {"loop", "maxsize", "minsize", "parser"}

@@ -26,6 +26,7 @@ from redis.exceptions import LockError as LockError
 from redis.exceptions import LockNotOwnedError as LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
+from redlock_fast.compat._shared import redis_lock_state  # noqa: F401 - for pickles
 from redlock_fast.compat._shared.fast_path import keep_alive
 from redlock_fast.compat._shared.fast_path.fast import Fast
 from redlock_fast.compat._shared.one_server import redis_lock_steps as steps

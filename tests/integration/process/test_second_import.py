@@ -33,10 +33,7 @@ def import_all():
 
 def home(value):
     owner = value if isinstance(value, (type, types.FunctionType)) else type(value)
-    name = value.__name__ if isinstance(value, types.ModuleType) else str(owner.__module__)
-    # A class that is pickled under an earlier name of its module is found through the package.
-    package, _, attribute = name.rpartition(".")
-    return getattr(last[package], attribute).__name__ if package.endswith("._shared") else name
+    return value.__name__ if isinstance(value, types.ModuleType) else str(owner.__module__)
 
 rounds = []
 for _ in range(3):

@@ -1,4 +1,4 @@
-"""Supports objects that earlier releases have pickled, with other names of modules and attributes.
+"""Supports objects that earlier releases have pickled, with other names of attributes.
 
 Up to 0.7.0, the attributes lacked the `_rf` prefix. They are converted on first use. A
 `__setstate__` could not do it: subclasses that leave their client out of the pickle replace that
@@ -7,28 +7,12 @@ method.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any, TypeVar
 
-__all__ = ["alias_module", "pickled_as"]
+__all__ = ["pickled_as"]
 
 T = TypeVar("T", bound=type)
-_PACKAGE = "redlock_fast.compat._shared"
-
-
-def alias_module(module: ModuleType, kind: type, *old_names: str) -> None:
-    """Let pickles find `module` under the names that it had directly in `compat._shared`.
-
-    A pickle imports its drop-in before it looks for the classes of that object's attributes.
-    New pickles of the module's class `kind` use the first name, so earlier releases can load them.
-    """
-    module = sys.modules[module.__name__]  # after a second import, `kind` is from the newest copy
-    for name in old_names:
-        sys.modules[f"{_PACKAGE}.{name}"] = module
-        setattr(sys.modules[_PACKAGE], name, module)  # dill looks there
-    kind.__module__ = f"{_PACKAGE}.{old_names[0]}"
 
 
 def pickled_as(*names: str, optional: tuple[str, ...] = ()) -> Callable[[T], T]:

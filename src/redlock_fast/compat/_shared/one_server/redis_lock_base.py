@@ -17,14 +17,8 @@ from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.fast_path import native
 from redlock_fast.compat._shared.fast_path.eligibility import is_client
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast, Fast
-from redlock_fast.compat._shared.old_pickles import alias_module, pickled_as
-from redlock_fast.compat._shared.one_server import redis_lock_state
-from redlock_fast.compat._shared.one_server.redis_lock_state import (
-    Held,
-    held_of,
-    route_of,
-    ttl_of,
-)
+from redlock_fast.compat._shared.old_pickles import pickled_as
+from redlock_fast.compat._shared.one_server.redis_lock_state import Held, held_of, route_of, ttl_of
 from redlock_fast.compat._shared.one_server.scripts import LazyScript
 from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
@@ -32,8 +26,6 @@ from redlock_fast.compat._shared.values import MAX_SECONDS, ms_of
 from redlock_fast.errors import ConfigurationError, NoQuorum
 
 __all__ = ["BaseLock", "HeldBy"]
-
-alias_module(redis_lock_state, Held, "redis_lock_state")
 
 log = logging.getLogger("redlock_fast")
 
