@@ -144,6 +144,7 @@ for kind in Held, AsyncDirect:
     assert pickle.loads(pickle.dumps(kind)) is kind
     path = [*kind.__module__.split(".")[1:], kind.__name__]
     assert functools.reduce(getattr, path, redlock_fast) is kind
+assert sys.modules["redlock_fast.compat._shared.direct"].AsyncDirect is AsyncDirect
 """
 
 

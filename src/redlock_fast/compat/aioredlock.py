@@ -85,6 +85,8 @@ warn_of_mismatch("aioredlock")
 
 # This module also serves as the original's submodule, for `import aioredlock.errors`.
 errors = sys.modules[__name__]
+# Pickles of 0.7.0 use this name for the module of `AsyncDirect`.
+sys.modules["redlock_fast.compat._shared.direct"] = sys.modules[AsyncDirect.__module__]
 
 # Ignored aioredis pool options. `_OF_POOLS` are harmless; `_HOOKS` could alter commands, and warn.
 _OF_POOLS = {"loop", "maxsize", "minsize", "parser"}
