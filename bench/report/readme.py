@@ -11,7 +11,7 @@ from bench.report.results import ROOT, Section
 
 README = ROOT / "README.md"
 HEAD = """\
-| Servers | Callers | Locks/s | Beside the usual library | Beside the fastest other |
+| Servers | Callers | Locks/s | Compared with the usual library | With the fastest other |
 |---|---|--:|---|---|
 """
 NOISE = 1.1
