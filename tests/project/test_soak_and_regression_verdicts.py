@@ -1,6 +1,8 @@
 """How the soak test judges client logs, and how `make regressions` compares two builds."""
 
 import random
+import re
+from pathlib import Path
 
 import pytest
 from tools.regressions import figures
@@ -110,3 +112,12 @@ def test_a_problem_of_both_builds_counts_unless_it_is_excused(found, lists_excus
         found.copy, found.copy, ["two-holders"], lambda kinds: kinds - {"subject"}, lists_excused
     )
     assert result == (outcome, [f"in 1 of 1 runs (old: 1): {text}" for text in texts])
+
+
+def test_the_tools_that_also_run_on_old_builds_import_no_private_module_but_the_clock():
+    """A private module may have another name in the last release."""
+    tools = Path(figures.__file__).parents[1]
+    names = ("ordinary", "regressions", "soak", "sweep")
+    sources = [path.read_text("utf-8") for name in names for path in (tools / name).rglob("*.py")]
+    private = set(re.findall(r"(?:from|import) (redlock_fast\._[\w.]+)", "".join(sources)))
+    assert private == {"redlock_fast._platform.clock"}

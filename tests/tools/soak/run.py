@@ -55,7 +55,6 @@ from typing import Any
 from redlock_fast import LockLost, NoQuorum, NotAcquired, Redlock
 from redlock_fast import asyncio as aio
 from redlock_fast._platform.clock import now_ns
-from redlock_fast._protocol.round.rules import FOREVER
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
@@ -76,6 +75,7 @@ SEMAPHORES, LIMIT = 5, 3
 KINDS = ["lock", "reentrant", "read_lock", "write_lock", "semaphore", "lock_all"]
 TTLS = [1000, 2000, 3000]
 LONGEST_S = TTLS[-1] / 1000
+FOREVER = 1 << 62
 
 # A master's reply or a client's wake-up that is later than this counts as a fault. So a lock that
 # is lost because the machine is overloaded does not fail the run.
