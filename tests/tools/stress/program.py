@@ -128,7 +128,17 @@ def run_gevent(world):
     def limit():
         return gevent.Timeout(random.random() * 0.05 if TRIAL.interrupts else None, False)
 
-    threads = [in_real_thread(rest, world, i) for i in range(RESTING // 2)]
+    def rest_with_hub(number):
+        gevent.get_hub()
+        with_hub.put(None)
+        rest(world, number)
+
+    # gevent fails in a finalizer that interrupts a thread's first use of it. An accepted fault, so
+    # the greenlets, which leave the garbage, start only when each thread has its hub.
+    with_hub = _queue.SimpleQueue()
+    threads = [in_real_thread(rest_with_hub, i) for i in range(RESTING // 2)]
+    for _ in threads:
+        with_hub.get()
     greenlets = [gevent.spawn(call, world, i, limit) for i in range(TRIAL.callers)]
     gevent.joinall(greenlets, raise_error=True)
     while any(each.locked() for each in threads):
