@@ -130,15 +130,16 @@ def run_gevent(world):
 
     def rest_with_hub(number):
         gevent.get_hub()
-        with_hub.put(None)
+        with_hub.append(number)
         rest(world, number)
 
     # gevent fails in a finalizer that interrupts a thread's first use of it. An accepted fault, so
     # the greenlets, which leave the garbage, start only when each thread has its hub.
-    with_hub = _queue.SimpleQueue()
+    with_hub = []
+    gevent.get_hub()  # the first hub imports modules, which real threads must not do together
     threads = [in_real_thread(rest_with_hub, i) for i in range(RESTING // 2)]
-    for _ in threads:
-        with_hub.get()
+    while len(with_hub) < len(threads):
+        time.sleep(0.001)
     greenlets = [gevent.spawn(call, world, i, limit) for i in range(TRIAL.callers)]
     gevent.joinall(greenlets, raise_error=True)
     while any(each.locked() for each in threads):
