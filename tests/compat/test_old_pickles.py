@@ -141,6 +141,7 @@ import redlock_fast.compat.redis_lock
 from redlock_fast.compat._shared.one_server.redis_lock_state import Held
 from redlock_fast.compat.aioredlock import AsyncDirect
 for kind in Held, AsyncDirect:
+    assert kind.__module__ in sys.modules
     assert pickle.loads(pickle.dumps(kind)) is kind
     path = [*kind.__module__.split(".")[1:], kind.__name__]
     assert functools.reduce(getattr, path, redlock_fast) is kind
@@ -150,7 +151,10 @@ assert sys.modules["redlock_fast.compat._shared.direct"].AsyncDirect is AsyncDir
 
 @pytest.mark.extra
 def test_a_moved_class_is_found_by_import_and_by_attribute_after_a_second_import():
-    """pickle imports a class's module, and dill follows the attributes of its packages."""
+    """pickle imports a class's module, and dill follows the attributes of its packages.
+
+    cloudpickle copies the class unless its module is in `sys.modules`.
+    """
     subprocess.run([sys.executable, "-c", SECOND_IMPORT], check=True, timeout=40)
 
 

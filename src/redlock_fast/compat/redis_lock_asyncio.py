@@ -28,7 +28,6 @@ from redis.exceptions import LockError as LockError
 from redis.exceptions import LockNotOwnedError as LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
-from redlock_fast.compat._shared import redis_lock_state  # noqa: F401 - for pickles
 from redlock_fast.compat._shared.fast_path import keep_alive
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast
 from redlock_fast.compat._shared.one_server import redis_lock_steps as steps
@@ -40,6 +39,7 @@ from redlock_fast.compat._shared.one_server.redis_lock_state import (
     sources_of,
     wait_ms_of,
 )
+from redlock_fast.compat._shared.redis_lock_state import Held  # noqa: F401 - for pickles
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.errors import NoQuorum
 
