@@ -19,7 +19,7 @@ _ENTRY: Final = re.compile(
     rb"^(\d{%d})([0-9a-f]{%d})[01] (\d{%d})\n" % (NUMBER_DIGITS, ID_DIGITS, TIME_DIGITS),
     re.MULTILINE,
 )
-_MAX_BYTES: Final = 64 << 10  # clients of 0.2.0 store all entries
+_MAX_BYTES: Final = 64 << 10  # a queue may have more than MAX_ENTRIES lines
 
 
 class Waiters(NamedTuple):

@@ -187,6 +187,7 @@ cdef class TaskDriver(Driver):
         """Acquire one lock. See `contend` for the result and errors."""
         cdef RoundFuture future
         cdef Hold hold
+        cdef bint is_granted_or_refused
         self.io.enter()
         self._begin_call()
         hold = session.first_attempt(request, name, key)
@@ -195,7 +196,8 @@ cdef class TaskDriver(Driver):
                 future = self._run(hold.acquire_round)
                 await future
                 self._note_end(future)
-                if session.judge_first(hold, future.now_ns):
+                is_granted_or_refused = session.judge_first(hold, future.now_ns)
+                if is_granted_or_refused:
                     if hold.state is not HELD:
                         self.io.flush()     # send the refused attempt's deletes
                     return hold

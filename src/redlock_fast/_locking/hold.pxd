@@ -33,7 +33,7 @@ cdef class Hold:
     @cython.locals(is_refused=bint)
     cpdef bint may_be_split(self) except -1
 
-    @cython.locals(bits=uint32_t, repair=KeyRepair)
+    @cython.locals(bits=uint32_t, had_key=uint32_t, may_get_late_set=uint32_t, repair=KeyRepair)
     cpdef uint32_t witnesses(self, int64_t by_ns, uint32_t in_doubt) except? 0xFFFFFFFF
     cpdef int64_t longest_ms(self) noexcept
 

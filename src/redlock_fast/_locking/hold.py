@@ -158,7 +158,10 @@ class Hold:
         if self.expiry is None or self.expiry.repair is None:
             return bits
         repair = self.expiry.repair
-        return (bits & ~repair.repaired | repair.confirmed) & ~(repair.repaired & in_doubt)
+        # A repaired master had lost the key, so its grant no longer counts.
+        had_key = bits & ~repair.repaired | repair.confirmed
+        may_get_late_set = repair.repaired & in_doubt
+        return had_key & ~may_get_late_set
 
     def longest_ms(self) -> int:
         """Return the longest ttl that the keys may have; even a failed extension may have run."""

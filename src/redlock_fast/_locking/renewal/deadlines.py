@@ -213,7 +213,8 @@ class Deadlines:
         least_ns = now + ns_of(ttl_ms) if manual else 0
         deadline_ns = hold.deadline_ns
         # A renewal that overtakes a manual extension must not change the ttl or limit (rule 7).
-        if manual or len(expiry.turns or ()) < 2:
+        others_wait = expiry.turns is not None and len(expiry.turns) > 1  # the first turn is ours
+        if manual or not others_wait:
             self._set_terms(hold, expiry, ttl_ms, max(expiry.next_limit_ns, least_ns), now)
         expiry.sent = expiry.unanswered = True
         command_ms = expiry.command_ms(now)

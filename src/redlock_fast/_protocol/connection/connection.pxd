@@ -155,6 +155,7 @@ cdef class Connection:
     cdef NodeStats counts               # the node's statistics
     cdef readonly bint suspect          # a reply is overdue
     cdef int probes                     # probes made since the last reply or spare connection
+    cdef bint is_probe_answered         # the last of those has shown that the server is running
     cdef int64_t silence_ns             # silence before a spare, as a round needs; 0: the default
     cdef int64_t spare_ns               # when to open a spare or a probe if the silence lasts
     cdef bint changed                   # has newly become ready, or stopped being suspect

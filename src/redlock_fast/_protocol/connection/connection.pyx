@@ -417,6 +417,7 @@ cdef class Connection:
         if self.suspect:
             self.suspect = False
             self.probes = self.silence_ns = 0
+            self.is_probe_answered = False
             self.changed = True
         return 0
 
@@ -477,6 +478,7 @@ cdef class Connection:
         cdef int64_t long_ns = min(self.timeouts.connect_ns, <int64_t> FAILOVER_MS * 1_000_000)
         time_connect_step(&self.latency, took_ns, self.timeouts)
         self.probes = 0
+        self.is_probe_answered = False
         if took_ns > long_ns and self.endpoint is None and may_move(self.options):
             # There was time for a failover, so look the server up again.
             self.view.until_ns = self.pipeline.quiet_ns

@@ -26,6 +26,16 @@ cdef inline bint _extends(Round round) noexcept:
     return round.row.sets_expiry and not round.creates
 
 
+cdef inline bint _is_delete(Round round) noexcept:
+    """Is the round a delete, or a message that follows one? These stay pending after a timeout."""
+    return round.must_arrive
+
+
+cdef inline bint _is_fixed(Timeouts timeouts) noexcept:
+    """Has the user set `master_timeout`, so that no round waits for a slow master?"""
+    return timeouts.patience_ns == 0
+
+
 cdef inline bint _is_patient(Round round) noexcept:
     """Must the round wait for slow masters? Not if a retry could use one whose connection broke."""
     return round.lacks_quorum() and not (round.may_retry and round.failed_mask)
@@ -50,17 +60,25 @@ cdef inline int64_t _wait_ends_ns(Round round, Timeouts timeouts) noexcept:
 
     With `Timeouts.per_round`, that never happens to a delete, or for a positive wait.
     """
-    if timeouts.per_round and (round.must_arrive or round.timer.wait_ns > 0):
+    if timeouts.per_round and (_is_delete(round) or round.timer.wait_ns > 0):
         return FOREVER
     return round.began_ns() + min(round.timer.wait_ns, FOREVER)
 
 
 cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
-    """Return when a round times out unless more replies arrive. For adaptive timeouts only."""
+    """Return when a round times out unless more replies arrive. For adaptive timeouts only.
+
+    Each of these limits overrides those before it:
+
+    1. A round that needs its slow masters has its patience, or more while a handshake advances.
+    2. The caller's `wait` ends that patience.
+    3. Every round waits until the masters that it awaits count as slow.
+    4. No round lasts beyond its `give_up_at`, such as the deadline of a lock that it renews.
+    """
     cdef Node node
     cdef Connection connection
     cdef int64_t slow_ns = timeouts.slow_ns, patience_ns = _patience_ns(round, timeouts)
-    cdef int64_t until = round.timer.restarted_at + patience_ns
+    cdef int64_t patience_ends_ns = round.timer.restarted_at + patience_ns
     cdef int64_t step_ns = min(patience_ns, timeouts.step_ns)
     for node in nodes:
         connection = node.connection
@@ -72,9 +90,11 @@ cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
             connection.tls_opened or not node.health.failures       # even a hung server accepts TCP
         ):
             silence_ns = max(step_ns, connection.latency.slow_ns)
-            until = max(until, connection.pipeline.quiet_ns + silence_ns)
-    until = min(until, _wait_ends_ns(round, timeouts)) if _is_patient(round) else 0
-    return min(max(until, round.timer.restarted_at + slow_ns), round.timer.give_up_at)
+            patience_ends_ns = max(patience_ends_ns, connection.pipeline.quiet_ns + silence_ns)
+    cdef int64_t until = round.timer.restarted_at + slow_ns
+    if _is_patient(round):
+        until = max(until, min(patience_ends_ns, _wait_ends_ns(round, timeouts)))
+    return min(until, round.timer.give_up_at)
 
 
 cdef int64_t _release_ends_ns(Round round, list masters) except -1:
@@ -111,13 +131,13 @@ cdef str _why(Round round, Timeouts timeouts, int64_t now):
     """Return the suffix of a timeout's message: which limit ended the round, and the remedy."""
     if now >= round.timer.give_up_at:
         return ""
-    if not timeouts.patience_ns:
+    if _is_fixed(timeouts):
         return f": it took longer than master_timeout ({timeouts.slow_ns // 1_000_000} ms)"
     earlier_ns = timeouts.patience_ns - patience_of(&round.timer, timeouts.patience_ns)
     waited_ns = earlier_ns + now - round.timer.restarted_at
     waited = f": waited {waited_ns // 1_000_000} ms"
     if round.ending != SILENT_QUORUM:
-        if round.must_arrive or not _is_patient(round):
+        if _is_delete(round) or not _is_patient(round):
             return waited
         return f"{waited} in the last attempt, and the call's wait is over"
     if waited_ns < timeouts.patience_ns and not round.is_connecting:
@@ -138,19 +158,23 @@ cdef int64_t _silent_since_ns(Round round, list masters) except -1:
 
 
 cdef Ending _ending(Round round, list masters, Timeouts timeouts, int64_t now) except *:
-    """Classify a round's timeout as TIMED_OUT, CUT_SHORT or SILENT_QUORUM."""
+    """Classify a round's timeout by the limit that has ended it.
+
+    SILENT_QUORUM: its whole patience. CUT_SHORT: the caller's `wait`, after only a brief silence.
+    TIMED_OUT: any other.
+    """
     cdef int64_t patience_ends_ns = round.timer.restarted_at + _patience_ns(round, timeouts)
-    if not timeouts.patience_ns or not _is_patient(round):
+    if _is_fixed(timeouts) or not _is_patient(round):
         return TIMED_OUT
     if round.timer.lock_expires_at != NEVER:      # a drop-in's patience may outlast its lock
         patience_ends_ns = min(
             patience_ends_ns, round.timer.restarted_at + round.ttl_ms * 1_000_000 // ROUND_SHARE
         )
-    if _wait_ends_ns(round, timeouts) >= patience_ends_ns:
+    cdef bint wait_ends_first = _wait_ends_ns(round, timeouts) < patience_ends_ns
+    if not wait_ends_first:
         return SILENT_QUORUM if round.timer.give_up_at >= patience_ends_ns else TIMED_OUT
-    if now - _silent_since_ns(round, masters) < timeouts.patience_ns // 4:
-        return CUT_SHORT
-    return TIMED_OUT
+    cdef bint is_brief_silence = now - _silent_since_ns(round, masters) < timeouts.patience_ns // 4
+    return CUT_SHORT if is_brief_silence else TIMED_OUT
 
 
 cdef int _time_out(Round round, list masters, Timeouts timeouts, int64_t now) except -1:
@@ -163,7 +187,7 @@ cdef int _time_out(Round round, list masters, Timeouts timeouts, int64_t now) ex
         if not _awaits(round, master.index):
             continue
         readiness = master.readiness(round, now)
-        round.may_retry |= round.must_arrive and readiness == SOON
+        round.may_retry |= _is_delete(round) and readiness == SOON
         if round.is_connecting and readiness == AVAILABLE:
             continue
         if master.explain_timeout(round, now):
@@ -177,19 +201,21 @@ cdef int _expire_all(Engine engine, int64_t now) except -1:
     """End the rounds whose time is up, and schedule the next check of those that wait on."""
     cdef Round round
     cdef int64_t until, step_ends_at
+    cdef bint is_brief_delete
     while engine.open.after.due_ns <= now:
         round = <Round> engine.open.after.round
         if round.ended:
             unlink(&round.link)     # `Round.give_up` has already ended the round
             continue
-        if round.timer.next_check_at <= now and engine.timeouts.patience_ns:
+        if round.timer.next_check_at <= now and not _is_fixed(engine.timeouts):
             # Wait in steps: after one more reply, the round may not need the slow masters.
             until = _give_up_ns(round, engine.topology.nodes, engine.timeouts)
             if _is_patient(round):
                 if until > now:
                     _need_spares(round, engine.topology.nodes, until)
                 # Added afterwards, or a brief stall would make every client open a spare.
-                if round.must_arrive and round.timer.wait_ns == 0 and not engine.timeouts.per_round:
+                is_brief_delete = _is_delete(round) and round.timer.wait_ns == 0
+                if is_brief_delete and not engine.timeouts.per_round:
                     until = max(until, _release_ends_ns(round, engine.topology.masters))
             step_ends_at = min(until, now + engine.timeouts.slow_ns)
             round.timer.next_check_at = max(step_ends_at, round.timer.next_check_at)

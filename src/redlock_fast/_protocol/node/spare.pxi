@@ -54,6 +54,11 @@ cdef inline bint _is_slow_login(Connection connection) noexcept:
     )
 
 
+cdef inline bint _is_probing_over(Connection silent) noexcept:
+    """Does a spare come next, instead of another probe?"""
+    return silent.is_probe_answered or silent.probes == MAX_PROBES
+
+
 @cython.final
 cdef class SpareTimer:
     """Times one node's spares and probes. In all methods, `silent` is the node's connection."""
@@ -74,7 +79,7 @@ cdef class SpareTimer:
         if not _may_be_dropped(silent):
             return NEVER
         if (
-            silent.probes == MAX_PROBES and _is_slow_login(silent)
+            _is_probing_over(silent) and _is_slow_login(silent)
             and not self.is_urgent(self.answered_ns)     # neither then, nor since then
         ):
             return self.answered_ns + BUSY_FACTOR * silent.latency.slow_ns
@@ -124,8 +129,9 @@ cdef class SpareTimer:
         if self.is_late(silent, now):
             self.recheck_ns = now + probe_ns + silent.latency.slow_ns
         dial.tcp_ns = SPARE_TCP_NS
-        dial.is_probe = probe_ns > 0 and silent.probes < MAX_PROBES
+        dial.is_probe = probe_ns > 0 and not _is_probing_over(silent)
         silent.probes = min(silent.probes + 1, most_probes) if dial.is_probe else 0
+        silent.is_probe_answered = False
         self.earliest_ns = now + self.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
         if dial.is_probe:
             dial.step_ns = probe_ns + silent.latency.slow_ns
@@ -151,7 +157,7 @@ cdef class SpareTimer:
                 trips_ns = PROBE_TRIPS * silent.latency.trip_ns
                 self.earliest_ns = now + self._probe_ns(silent) - trips_ns
                 self.answered_ns = now
-                silent.probes = MAX_PROBES
+                silent.is_probe_answered = True
             return False
         if was_open and spare.outcome == "timeout" and spare.options.tls is None:
             # The server is paused, and plain TCP has no probe, so delay the next spare.
