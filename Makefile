@@ -356,17 +356,14 @@ pip: $(PY)
 # lupa, for fakeredis, takes minutes to optimise on a CPython for which it has no wheel yet.
 FLAGS_test := CFLAGS='-O0 -g0'
 
-# Records the build switches. It is rewritten only if they differ, which triggers a rebuild.
+# Records the build switches and a checksum of the sources, whose times would not show a removed file.
+# It is rewritten only if they differ. setup.py then decides what to rebuild.
 $(VENV)/switches: FORCE | $(PY)
-	@echo '$(SWITCHES)' | cmp -s - $@ || echo '$(SWITCHES)' >$@
+	@now="$(SWITCHES) $$(cksum setup.py $(sort $(CYTHON_SOURCES)) | cksum)"; \
+	echo "$$now" | cmp -s - $@ || echo "$$now" >$@
 
-# setuptools knows when sources have changed, but not when flags have. And it leaves the extension
-# of a module that has moved, which could still be imported. Only _cyutility has no .pxd file.
 $(VENV)/built: $(VENV)/has-build $(VENV)/switches setup.py $(CYTHON_SOURCES)
-	@for built in $$(find src -name '*.so' ! -name '_cyutility.*'); do \
-	    [ -e $${built%%.*}.pxd ] || rm $$built; \
-	done
-	@$(PY) setup.py -q build_ext --inplace $(if $(filter-out $(CYTHON_SOURCES),$?),--force)
+	@$(PY) setup.py -q build_ext --inplace
 	@touch $@
 
 # The editable install reuses the extension modules of the step above.

@@ -1,4 +1,4 @@
-"""The build: its requirements and progress, the machine's CPU limits, and the C headers."""
+"""The build: its requirements and progress, used clones, the CPU limits, and the C headers."""
 
 import io
 import os
@@ -11,6 +11,7 @@ import sys
 import sysconfig
 import time
 import tomllib
+import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -20,12 +21,47 @@ import setuptools
 ROOT = Path(__file__).parents[2]
 V1 = {"cpu,cpuacct/cpu.cfs_period_us": "100000"}
 # Stands in for the compiler and the linker, which would take seconds for Cython's support code.
+# Its output is its input and its flags for optimisation.
 QUICK_COMPILER = """#!/bin/sh
 while [ $# -gt 0 ]; do
-    case $1 in -c) grep '#error planted' "$2" >&2 && exit 1 ;; -o) touch "$2" ;; esac
+    case $1 in
+        -c) grep '#error planted' "$2" >&2 && exit 1; input=$2; shift ;;
+        -o) output=$2; shift ;;
+        -O*) flags="$flags $1" ;;
+        *.o) input=$1 ;;
+    esac
     shift
 done
+[ -z "$output" ] || { cat "$input"; echo "$flags"; } >"$output"
 """
+# Like ours up to 0.16.0, this setup.py packs all that setuptools's default folder holds.
+EARLIER_SETUP = """
+from Cython.Build import cythonize
+from setuptools import Extension, setup
+from pathlib import Path
+paths = sorted(Path("src").rglob("*.pyx"))
+modules = [Extension(f"redlock_fast.{path.stem}", [str(path)]) for path in paths]
+setup(ext_modules=cythonize(modules, build_dir="build/earlier"))
+"""
+SMALL_PYPROJECT = """
+[project]
+name = "small"
+version = "1"
+[tool.setuptools]
+include-package-data = false
+package-data = { "*" = ["*.lua", "*.pxd", "*.pyx"] }
+"""
+# From one release to the next, modules become plain, become a package, change and disappear.
+EARLIER = dict.fromkeys(("__init__.py", "gone.py", "gone.lua"), "") | {
+    f"{name}.{kind}": text
+    for name in ("client", "plain", "moved")
+    for kind, text in (("pxd", ""), ("pyx", "def f(): pass"))
+}
+LATER = dict.fromkeys(("__init__.py", "plain.py", "client.pxd", "moved/__init__.py"), "") | {
+    "client.pyx": "x = 1",
+    "moved/moved.pxd": "",
+    "moved/moved.pyx": "",
+}
 
 
 @pytest.fixture
@@ -106,28 +142,125 @@ def test_our_c_headers_compile_without_a_warning(backend, tmp_path):
     assert done.returncode == 0, done.stderr
 
 
+class Clone:
+    """A small project with our setup.py, which builds with QUICK_COMPILER."""
+
+    def __init__(self, root):
+        self.root, self.package, self.files = root, root / "src/redlock_fast", {}
+        self.package.mkdir(parents=True)
+        (root / "pyproject.toml").write_text(SMALL_PYPROJECT)
+        (root / "cc").write_text(QUICK_COMPILER)
+        (root / "cc").chmod(0o755)
+
+    def check_out(self, files, setup=None):
+        """Like git, write only the files that differ, and leave untracked ones alone."""
+        (self.root / "setup.py").write_text(setup or (ROOT / "setup.py").read_text())
+        for name in self.files.keys() - files.keys():
+            (self.package / name).unlink()
+        for name, text in files.items() - self.files.items():
+            (self.package / name).parent.mkdir(exist_ok=True)
+            (self.package / name).write_text(text)
+        self.files = files
+        return self
+
+    def python(self, *words, **switches):
+        env = {name: value for name, value in os.environ.items() if not name.startswith("REDLOCK_")}
+        env |= dict.fromkeys(("CC", "LDSHARED"), "./cc") | switches
+        options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        return subprocess.run([sys.executable, *words], cwd=self.root, env=env, **options)
+
+    def build(self, kind, **switches):
+        """Build as pip and uv do, and return the content of each file that this would install."""
+        shutil.rmtree(self.root / "dist", ignore_errors=True)
+        code = f"from setuptools import build_meta; build_meta.build_{kind}('dist')"
+        done = self.python("-c", code, **switches)
+        assert done.returncode == 0, done.stdout
+        self.output = done.stdout
+        if kind == "editable":
+            files = filter(Path.is_file, self.package.rglob("*"))
+            return {str(path.relative_to(self.package)): path.read_bytes() for path in files}
+        with zipfile.ZipFile(next(self.root.glob("dist/*.whl"))) as wheel:
+            return {name: wheel.read(name) for name in wheel.namelist()}
+
+
 @pytest.fixture
 def small_project(tmp_path):
     """A function that runs our setup.py on two small modules, and returns its lines of output."""
-    package = tmp_path / "src/redlock_fast"
-    package.mkdir(parents=True)
-    shutil.copy(ROOT / "setup.py", tmp_path)
-    (tmp_path / "pyproject.toml").write_text('[project]\nname = "small"\nversion = "1"\n')
-    compiler = tmp_path / "cc"
-    compiler.write_text(QUICK_COMPILER)
-    compiler.chmod(0o755)
-    for name in ("__init__.py", "one.pxd", "one.pyx", "two.pxd", "two.pyx"):
-        (package / name).touch()
+    names = ("__init__.py", "one.pxd", "one.pyx", "two.pxd", "two.pyx")
+    clone = Clone(tmp_path).check_out(dict.fromkeys(names, ""))
 
     def build(**sources):
         for name, text in sources.items():
-            (package / f"{name}.pyx").write_text(text)
-        command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
-        options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        env = os.environ | {"CC": str(compiler), "LDSHARED": str(compiler)}
-        return subprocess.run(command, cwd=tmp_path, env=env, **options).stdout.splitlines()
+            (clone.package / f"{name}.pyx").write_text(text)
+        return clone.python("setup.py", "-q", "build_ext", "--inplace").stdout.splitlines()
 
     return build
+
+
+def differing(files, others):
+    return sorted({name for name, _ in files.items() ^ others.items()})
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("kind", ["wheel", "editable"])
+def test_a_build_does_not_depend_on_what_the_clone_built_before(kind, tmp_path):
+    clean = Clone(tmp_path / "clean").check_out(LATER).build(kind)
+    used = Clone(tmp_path / "used")
+    used.check_out(EARLIER).build(kind)
+    interrupted = used.root / f"build/bdist.{sysconfig.get_platform()}/wheel/redlock_fast"
+    interrupted.mkdir(parents=True)
+    (interrupted / "gone.py").touch()
+    assert differing(used.check_out(LATER).build(kind), clean) == []
+    assert differing(used.build(kind), clean) == []
+    assert "C: compiled" not in used.output
+    assert differing(used.build(kind, REDLOCK_DEBUG="1"), clean) != []
+    assert differing(used.build(kind), clean) == []
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("name", ["client.pyx", "client.pxd", "setup.py"])
+def test_a_changed_file_is_rebuilt_although_its_time_is_old(name, tmp_path):
+    """tar and rsync keep a file's time."""
+    clone = Clone(tmp_path).check_out(LATER)
+    before = clone.build("wheel")
+    path = tmp_path / name if name == "setup.py" else clone.package / name
+    directive = path.read_text().replace('"linetrace": TRACE', '"linetrace": True')
+    path.write_text(directive if name == "setup.py" else "cdef int y")
+    os.utime(path, (1e9, 1e9))
+    changed = differing(before, clone.build("wheel"))
+    assert f"redlock_fast/client{sysconfig.get_config_var('EXT_SUFFIX')}" in changed
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("is_spoiled", [False, True])
+def test_a_release_with_an_earlier_setup_py_can_be_built_again(is_spoiled, tmp_path):
+    clone = Clone(tmp_path)
+    clean = clone.check_out(EARLIER, EARLIER_SETUP).build("wheel")
+    if is_spoiled:
+        clone.check_out(LATER, EARLIER_SETUP).build("wheel")
+    clone.check_out(LATER).build("wheel")
+    assert clone.check_out(EARLIER, EARLIER_SETUP).build("wheel").keys() == clean.keys()
+
+
+@pytest.mark.extra
+def test_an_in_place_build_removes_only_its_own_former_extensions(tmp_path):
+    clone = Clone(tmp_path)
+    suffix = sysconfig.get_config_var("EXT_SUFFIX")
+    binary = clone.check_out(EARLIER).build("editable")[f"plain{suffix}"]
+    former = dict.fromkeys(("plain.cpython-399-darwin.so", "plain.cp399-win_amd64.pyd"), binary)
+    kept = {
+        "client.cpython-399-darwin.so": b"another interpreter's",
+        "libssl.so": b"a library",
+        f"mine{suffix}": b"init redlock_fast.mine",
+        f"saved/plain{suffix}": binary,
+    }
+    for name, content in (former | kept).items():
+        (clone.package / name).parent.mkdir(exist_ok=True)
+        (clone.package / name).write_bytes(content)
+    shutil.rmtree(tmp_path / "build")
+    files = clone.check_out(LATER).build("editable")
+    assert files.keys() & {*former, f"plain{suffix}", f"moved{suffix}"} == set()
+    assert {name: files.get(name) for name in kept} == kept
 
 
 @pytest.mark.extra
