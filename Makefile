@@ -140,7 +140,7 @@ sweep: setup ## inject each fault at each moment of each operation (hours); TIME
 	$(PY) tests/tools/sweep/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(PAIRS),--pairs)
 
-regressions: setup ## list what works in OLD=commit and fails here (7 to 10 minutes, after its build); TIME=..., SEED=...
+regressions: setup ## list what works in OLD=commit and fails here (10 to 15 minutes, after its build); TIME=..., SEED=...
 	$(PY) tests/tools/regressions/run.py '$(or $(OLD),$(error name a commit or a built tree: OLD=...))' \
 	    $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED))
 

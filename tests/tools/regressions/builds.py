@@ -16,9 +16,15 @@ def git(*arguments):
     return done.stdout
 
 
+def commit_of(name):
+    """Return the short hash of a revision, or of the HEAD of a tree."""
+    where, revision = (Path(name).resolve(), "HEAD") if Path(name, "src").is_dir() else (ROOT, name)
+    return git("-C", where, "rev-parse", "--verify", f"{revision}^{{commit}}").decode()[:12]
+
+
 def build(revision):
     """Return the tree of a commit, built in place with this interpreter and its packages."""
-    commit = git("rev-parse", "--verify", f"{revision}^{{commit}}").decode()[:12]
+    commit = commit_of(revision)
     tree = ROOT / "build" / "commits" / f"{commit}-{sys.implementation.cache_tag}"
     if not (tree / "built").exists():
         print(f"building {revision} in {tree}, which takes a few minutes", flush=True)

@@ -1,11 +1,15 @@
 """List what works in an earlier commit and fails in this tree.
 
-    python tests/tools/regressions/run.py v0.4.0          six minutes, plus a one-time build
+    python tests/tools/regressions/run.py v0.4.0          ten minutes, plus a one-time build
     python tests/tools/regressions/run.py ../old --new ../new          trees that are built in place
     python tests/tools/regressions/run.py v0.4.0 'short_*/silence@*'   only these cases of the sweep
     python tests/tools/regressions/run.py v0.4.0 --fleet  only the fleet: 105 s for each run
+    python tests/tools/regressions/run.py v0.4.0 --upgrade           only the upgrade
 
-First, a fleet of clients runs on both builds at the same time (`fleet.py`), and their metrics are
+First, one clone builds a wheel of the old commit and then of the new one, which must have the files
+of a clean build and must import (`upgrade.py`). That is left out if the baseline is a tree.
+
+Next, a fleet of clients runs on both builds at the same time (`fleet.py`), and their metrics are
 compared (`figures.py`). A difference counts if three runs in a row show it. A wrong or missing log
 record counts in the same way, even if the old build has it too.
 
@@ -41,6 +45,7 @@ sys.path.insert(2, str(Path(__file__).parents[2]))
 
 import figures
 import judge
+import upgrade
 from builds import ROOT, library_of
 from cases import HEAVY, HOLDS, named, singles, spread
 from repeats import repeat_case
@@ -135,7 +140,7 @@ class Comparison:
     def __init__(self, old, new, lists_tolerated):
         self.old, self.new = old, new
         self.lists_tolerated = lists_tolerated
-        self.counts = defaultdict(Counter)  # outcome counts for "fleet", "calls" and "sweep"
+        self.counts = defaultdict(Counter)  # outcome counts for each part, such as "fleet"
         self._lock = threading.Lock()
 
     def compare_fleet(self, scene):
@@ -192,6 +197,20 @@ class Comparison:
                 print(f"{outcome.upper()} {case}", *lines, sep="\n    ", flush=True)
 
 
+def count_upgrade(old, new):
+    found = upgrade.problems(old, new)
+    for text in found:
+        print(f"REGRESSED {text}", flush=True)
+    return Counter(regressed=len(found), work=int(not found))
+
+
+def summarize(counts_by_part):
+    """Print the outcomes of each part, and return the exit status."""
+    for part, counts in counts_by_part.items():
+        print(f"{part}:", ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES))
+    return int(any(counts["regressed"] for counts in counts_by_part.values()))
+
+
 def main():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -200,6 +219,7 @@ def main():
     parser.add_argument("cases", nargs="*", help="names of cases of the sweep, with * for any text")
     parser.add_argument("--new", default=ROOT, help="a commit or built tree (default: this tree)")
     parser.add_argument("--fleet", action="store_true", help="run only the fleet")
+    parser.add_argument("--upgrade", action="store_true", help="run only the upgrade")
     parser.add_argument(
         "--tolerated", action="store_true", help="list every case that fails on both builds"
     )
@@ -207,13 +227,15 @@ def main():
         "--time",
         type=float,
         default=300,
-        help="time budget in seconds, excluding the fleet; the basic cases always run",
+        help="seconds for the calls and the sweep; the basic cases always run",
     )
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--jobs", type=int, default=8, help="how many cases run concurrently")
     options = parser.parse_intermixed_args()
     if options.fleet and options.cases:
         parser.error("--fleet runs no case of the sweep")
+    if options.upgrade:
+        return summarize({"upgrade": count_upgrade(options.old, options.new)})
     print(f"seed {options.seed}", flush=True)
     cases, _ = singles()
     if not options.cases:
@@ -224,6 +246,8 @@ def main():
         parser.error("no case has such a name")
     comparison = Comparison(library_of(options.old), library_of(options.new), options.tolerated)
     start = time.monotonic()
+    if not (options.cases or options.fleet or Path(options.old, "src").is_dir()):
+        comparison.counts["upgrade"] = count_upgrade(options.old, options.new)
     if not options.cases:
         for scene in "few", "jobs":  # one at a time, because they measure delays of a few ms
             comparison.compare_fleet(scene)
@@ -238,9 +262,7 @@ def main():
             run_each(compare, iter(basic), options.jobs, math.inf)
             run_each(compare, others, options.jobs, max(end, time.monotonic() + 1))
     print(f"compared {options.new} with {options.old} in {time.monotonic() - start:.0f} s")
-    for part, counts in comparison.counts.items():
-        print(f"{part}:", ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES))
-    return int(any(counts["regressed"] for counts in comparison.counts.values()))
+    return summarize(comparison.counts)
 
 
 if __name__ == "__main__":
