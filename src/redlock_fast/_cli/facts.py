@@ -49,8 +49,9 @@ REPLAYED: dict[str, tuple[Any, ...]] = {
     "replayed zadd": ("ZADD", 1, "doctor"),
     "replayed del": ("DEL",),
 }
+DEFAULT_USER = "default user"  # the name for the rules of that user
 # How servers word a refusal for a key or a channel. They check the command itself before that.
-_INACCESSIBLE = re.compile(r"permissions to access .*(key|channel)")
+INACCESSIBLE = re.compile(r"permissions to access .*(key|channel)")
 _KEY_MS = 1_000
 _ROUND_TRIPS = 5
 _CLUSTER_COMMANDS = (
@@ -204,7 +205,7 @@ def _examine(
     for (name, *_), reply in zip(commands, replies, strict=True):
         if isinstance(reply, redis.exceptions.NoPermissionError):
             forbidden.add(name)
-            if _INACCESSIBLE.search(str(reply)):
+            if INACCESSIBLE.search(str(reply)):
                 inaccessible.add(name)
         elif isinstance(reply, Exception):
             if str(reply).lower().startswith("unknown"):
@@ -286,6 +287,7 @@ def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
             (name, "ACL", "DRYRUN", "default", command, key, *arguments)
             for name, (command, *arguments) in REPLAYED.items()
         ),
+        (DEFAULT_USER, "ACL", "GETUSER", "default"),  # two words, to bypass redis-py's parser
         ("pubsub|numsub", "PUBSUB NUMSUB", "__sentinel__:hello"),
         ("slowlog|get", "SLOWLOG", "GET", 128),  # two words, to bypass redis-py's bytes-only parser
         ("unsubscribe", "UNSUBSCRIBE", key.encode() + CHANNEL),

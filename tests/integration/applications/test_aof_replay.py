@@ -2,6 +2,7 @@
 
 import re
 from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -10,6 +11,7 @@ from support.helpers import eventually
 from support.redis_7_0 import chosen_or_redis_7_0
 
 from redlock_fast import LockLost, Redlock
+from redlock_fast._cli.doctor.aof_checks import depends_on_default_user
 from redlock_fast.testing import LocalMasters
 
 __all__ = ["cli"]
@@ -70,6 +72,43 @@ def test_the_danger_is_reported_exactly_if_a_restart_loses_a_lock(cli, start, de
     dangers = [check for check, row in found.items() if row["severity"] == "danger"]
     assert dangers == ["aof-replay"] * restart_loses_a_read_lock(server, url)
     assert "not-checked" not in found
+
+
+@pytest.mark.parametrize(
+    ("default", "check"),
+    [
+        ("off ~app:* +@all", "aof-prefix"),
+        ("on >tulip %R~* %W~app:* +@all", "aof-prefix"),
+        ("off (~app:* +@all)", "aof-prefix"),
+        ("off ~app:* +@all -pexpireat", "aof-replay"),
+        ("off +@all", "aof-replay"),
+        ("off %R~* +@all", "aof-replay"),
+        ("off", "aof-replay"),
+    ],
+)
+def test_without_a_prefix_it_is_a_danger_only_if_no_name_is_safe(cli, start, default, check):
+    is_affected = "aof-replay" in findings(cli, start("off")[1])
+    _, url = start(default)
+    found = findings(cli, url)
+    assert found.keys() == {"one-server", *[check] * is_affected}
+    if is_affected and check == "aof-prefix":
+        assert found[check]["severity"] == "note"
+        assert "--prefix" in found[check]["remedy"]
+        assert findings(cli, url, "--prefix", "app:").keys() == {"one-server"}
+        assert "aof-replay" in findings(cli, url, "--prefix", "lock:")
+
+
+@pytest.mark.parametrize(
+    "fixed", [(7, 2, 15), (8, 0, 11), (8, 1, 10), (9, 0, 6), (9, 1, 2)], ids=str
+)
+def test_each_branch_of_valkey_is_affected_until_its_fix(fixed):
+    def is_affected(major, minor, patch):
+        info = {"aof_enabled": 1, "valkey_version": f"{major}.{minor}.{patch}"}
+        return depends_on_default_user(SimpleNamespace(info=info, settings={"quarantine": False}))
+
+    assert is_affected(*fixed[:2], 0)
+    assert is_affected(*fixed[:2], fixed[2] - 1)
+    assert not is_affected(*fixed)
 
 
 def test_a_server_that_hides_its_acl_gets_a_note_instead(cli, start):

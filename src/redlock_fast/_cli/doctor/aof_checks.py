@@ -8,13 +8,20 @@ from __future__ import annotations
 
 import re
 
-from redlock_fast._cli.doctor.registry import DANGER, Case, register
-from redlock_fast._cli.facts import REPLAYED
+from redlock_fast._cli.doctor.registry import DANGER, NOTE, Case, register
+from redlock_fast._cli.facts import DEFAULT_USER, INACCESSIBLE, REPLAYED
 
 # The ranges of affected versions, each from its first to the first with the fix
 # (redis/redis#14545, valkey-io/valkey#3984). A branch without a known fix counts as affected.
 _REDIS = (((7, 0, 0), (8, 4, 4)),)
-_VALKEY = (((7, 0, 0), (8, 1, 10)), ((9, 0, 0), (9, 0, 6)), ((9, 1, 0), (9, 1, 2)))
+_VALKEY = (
+    ((7, 0, 0), (7, 2, 15)),
+    ((8, 0, 0), (8, 0, 11)),
+    ((8, 1, 0), (8, 1, 10)),
+    ((9, 0, 0), (9, 0, 6)),
+    ((9, 1, 0), (9, 1, 2)),
+)
+_WRITABLE_PATTERN = re.compile(r"(?<!%R)~")  # in ACL rules: ~, %W~ or %RW~
 
 DISABLE_DEFAULT_USER = (
     "give every application a user with a password, and only then disable the default user with "
@@ -34,22 +41,41 @@ def depends_on_default_user(case: Case) -> bool:
     return any(first <= version < fixed for first, fixed in (_VALKEY if valkey else _REDIS))
 
 
-def _remedy(case: Case) -> str:
-    remedy = f"{DISABLE_DEFAULT_USER}, also in the ACL file\nor install a version with the fix"
-    if not case.master.prefix:
-        remedy += "\nor pass --prefix if the default user may write only the names of your locks"
-    return remedy
+def _refusals(case: Case) -> list[str]:
+    """The server's reasons why a restart would drop writes to the test key."""
+    replies = [str(case.master.answers.get(name, "OK")) for name in REPLAYED]
+    return [reply for reply in replies if reply != "OK" and depends_on_default_user(case)]
+
+
+def _needs_prefix(case: Case) -> bool:
+    """Whether only the test key's name was refused, while the locks may have permitted names."""
+    refusals, rules = _refusals(case), case.master.answers.get(DEFAULT_USER)
+    if case.master.prefix or not refusals or not all(map(INACCESSIBLE.search, refusals)):
+        return False
+    return rules is None or _WRITABLE_PATTERN.search(str(rules)) is not None
 
 
 @register(
     DANGER,
     "A restart drops renewals of held locks, and other clients get them.",
-    _remedy,
+    f"{DISABLE_DEFAULT_USER}, also in the ACL file\nor install a version with the fix",
     "Any client that still logs in as the default user is locked out.",
     page="One server in production",
 )
 def _aof_replay(case: Case) -> str:
-    denied = any(case.master.answers.get(name, "OK") != "OK" for name in REPLAYED)
-    if denied and depends_on_default_user(case):
+    if _refusals(case) and not _needs_prefix(case):
         return "this version loads its AOF as the default user, who may not write locks"
+    return ""
+
+
+@register(
+    NOTE,
+    "A restart drops the renewals of locks with other names, and other clients get those locks.",
+    "run doctor again with --prefix, and the start of your locks' names",
+    "None.",
+    page="One server in production",
+)
+def _aof_prefix(case: Case) -> str:
+    if _needs_prefix(case):
+        return "this version loads its AOF as the default user, who may not write all names"
     return ""
