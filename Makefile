@@ -231,7 +231,7 @@ coverage: setup ## measure the line coverage of Python and Cython by the quick t
 
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
 UNSANITIZED := -k 'not (test_gevent.py or test_greenlets_do_not_share or (gevent and any_transport))' \
-    --deselect tests/integration/testing/test_local_masters.py
+    --deselect tests/integration/testing/test_local_masters.py --ignore tests/compat/test_eventlet.py
 # AddressSanitizer itself ends a process that has no address space left.
 UNSANITIZED += --ignore tests/integration/process/test_no_memory.py
 # These test the manual with frameworks that `setup` does not install.

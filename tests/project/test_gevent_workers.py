@@ -1,4 +1,4 @@
-"""Real gunicorn and Celery workers under gevent serve contended requests; eventlet is refused."""
+"""Real gunicorn and Celery workers under gevent serve requests; the main API refuses eventlet."""
 
 import contextlib
 import os

@@ -306,7 +306,7 @@ class RedLock(DropIn):
         if self.quorum != len(self.redis_nodes) // 2 + 1:
             return "quorum is assigned"
         settings = CLOCK_DRIFT_FACTOR, assigned(self.master_timeout)
-        return shared(self.redis_nodes, _make_native, settings)
+        return shared(self.redis_nodes, _make_native, settings, True)
 
     def _rf_acquire_directly(self, name: Name, ttl: arguments.Milliseconds) -> Granted | None:
         hooked = is_overridden(self.acquire_node, _ACQUIRE_NODE)

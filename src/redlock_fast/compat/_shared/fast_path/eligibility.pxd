@@ -1,8 +1,10 @@
 cimport cython
 
 cdef tuple _COMMANDS
+cdef dict _modules
 
 cpdef str check_attributes(client, dict attributes)
+cpdef str check_eventlet()
 
 
 @cython.locals(known=tuple, methods=tuple, i=Py_ssize_t)

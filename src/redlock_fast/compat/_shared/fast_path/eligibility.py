@@ -9,6 +9,7 @@ known tracers.
 from __future__ import annotations
 
 import socket
+import sys
 from collections.abc import Iterable
 from types import FunctionType, MethodType
 from typing import Any
@@ -19,11 +20,14 @@ __all__ = [
     "check_attributes",
     "check_class",
     "check_connections",
+    "check_eventlet",
     "check_socket",
     "is_client",
     "is_overridden",
     "is_unpatched",
 ]
+
+_modules = sys.modules
 
 _LIBRARIES = ("redis", "valkey")
 _CLIENTS = ("Redis", "RedisCluster", "Valkey", "ValkeyCluster")
@@ -120,6 +124,18 @@ def _check_class(kind: type, methods: tuple[Any, ...]) -> str:
     if _is_traced(methods[0], None):
         return _check_patches(kind, _COMMANDS[1:]) or TRACED
     return _check_patches(kind, _COMMANDS)
+
+
+def check_eventlet() -> str:
+    """Return a reason if eventlet has patched the process, or "".
+
+    The native client for threads cannot yield to eventlet's hub while it waits.
+    """
+    patcher = _modules.get("eventlet.patcher")
+    is_patched = None if patcher is None else getattr(patcher, "is_monkey_patched", None)
+    if is_patched is not None and (is_patched("socket") or is_patched("thread")):
+        return "eventlet has patched the process"
+    return ""
 
 
 def check_socket() -> str:

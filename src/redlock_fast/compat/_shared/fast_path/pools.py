@@ -23,6 +23,7 @@ from redlock_fast.compat._shared.fast_path.eligibility import (
     check_attributes,
     check_class,
     check_connections,
+    check_eventlet,
     check_socket,
 )
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast, Fast, FastByLoop
@@ -41,13 +42,18 @@ _cache: dict[tuple[Any, ...], tuple[Any, list[ref[Any]]]] = {}
 _keys: dict[int, set[tuple[Any, ...]]] = {}
 
 
-def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[object, ...]) -> T | str:
+def shared(
+    clients: Iterable[Any], make: Callable[..., T], settings: tuple[object, ...], is_sync: bool
+) -> T | str:
     """Return the shared native client for these redis-py clients, or a str that says why none fits.
 
     Args:
         make: called with a list of plain clients and `*settings`; may raise `NotPlain`. Its result
             is cached, and must not refer to the clients.
+        is_sync: whether `make` returns a client for threads.
     """
+    if is_sync and (reason := check_eventlet()):
+        return reason
     ids = []
     checked = None
     traced = False
@@ -91,7 +97,7 @@ def _cached(key: tuple[Any, ...]) -> Any:
 
 def why_not_plain(clients: list[Any]) -> str:
     """Return why these clients rule out the fast path, or "". Raises like `independent`."""
-    return shared(clients, _validate, ())
+    return shared(clients, _validate, (), False)
 
 
 def _validate(clients: list[Any]) -> str:

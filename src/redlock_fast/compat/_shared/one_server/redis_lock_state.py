@@ -81,7 +81,8 @@ def sources_of(lock: Any) -> tuple[str, str, str]:
 
 def route_of(lock: BaseLock) -> Any:
     """Return the lock's native client, or a str that says why the user's client must be used."""
-    return why_custom(lock) or shared((lock.redis,), _make_native, (lock._rf_native_type,))
+    kind = lock._rf_native_type
+    return why_custom(lock) or shared((lock.redis,), _make_native, (kind,), kind is Fast)
 
 
 def fast_of(lock: BaseLock) -> Any:

@@ -197,7 +197,7 @@ class BaseLock(DropIn):
             self._RETRY_DELAY,
             assigned(self.master_timeout),
         )
-        return shared(self.masters, _make_native, settings)
+        return shared(self.masters, _make_native, settings, self._rf_native_type is Fast)
 
     @property
     def _rf_client(self) -> Fast | AsyncFast | Direct:
