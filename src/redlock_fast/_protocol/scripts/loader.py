@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from errno import ENOENT, ENOTDIR
 from hashlib import sha1
 from os import sep  # `os` itself would stay a fake after an import under pyfakefs
 from typing import Any, Final, NamedTuple
@@ -81,5 +82,13 @@ def _read(path: str) -> str:
     # The import system can also read from an archive, and while a program's tests replace `open`.
     # `importlib.resources` would take longer to import than all scripts take to load.
     importer: Any = __spec__.loader
-    data: bytes = importer.get_data(path)
+    try:
+        data: bytes = importer.get_data(path)
+    except OSError as error:
+        if error.errno not in (0, ENOENT, ENOTDIR):  # zipimport gives 0 for a missing file
+            raise
+        raise ImportError(
+            f"{path} is missing; reinstall redlock_fast, or include its .lua files in a frozen "
+            'application (see "Frozen applications" in the manual)'
+        ) from error
     return data.decode()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zipfile
+import zipimport
 from pathlib import Path
 from unittest import mock
 
@@ -35,7 +37,25 @@ def test_an_included_path_is_relative_to_the_including_file(tmp_path: Path) -> N
 
 
 def test_a_missing_included_file_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(FileNotFoundError, match=r"b\.lua"):
+    with pytest.raises(ImportError, match=r"b\.lua is missing.*frozen application"):
+        load(tmp_path, {"a.lua": "include 'b.lua'"})
+
+
+def test_a_file_that_is_missing_from_an_archive_is_an_import_error(tmp_path: Path) -> None:
+    """cx_Freeze can put the modules into a ZIP file, whose importer raises "[Errno 0]"."""
+    with zipfile.ZipFile(tmp_path / "library.zip", "w") as archive:
+        archive.writestr("there.lua", "f()")
+    importer = zipimport.zipimporter(str(tmp_path / "library.zip"))
+    loader = Loader(str(tmp_path / "library.zip/module.pyc"))
+    with mock.patch("redlock_fast._protocol.scripts.loader.__spec__.loader", importer):
+        assert loader.text("there.lua") == "f()"
+        with pytest.raises(ImportError, match=r"library\.zip.gone\.lua is missing.*\.lua files"):
+            loader.text("gone.lua")
+
+
+def test_an_unreadable_file_is_not_called_missing(tmp_path: Path) -> None:
+    (tmp_path / "b.lua").mkdir()
+    with pytest.raises(OSError, match=r"b\.lua"):
         load(tmp_path, {"a.lua": "include 'b.lua'"})
 
 
