@@ -35,23 +35,36 @@ def listener() -> Iterator[socket.socket]:
         yield listener
 
 
-def _post(listener: socket.socket, path: str) -> int:
-    """Send a POST request, and return the response's status code."""
+def _status(listener: socket.socket, path: str, body: bytes | None = None) -> int:
+    """Send a request, and return the response's status code."""
     url = f"http://127.0.0.1:{listener.getsockname()[1]}{path}"
     try:
-        with urllib.request.urlopen(url, b"", timeout=PATIENCE_S) as answer:
+        with urllib.request.urlopen(url, body, timeout=PATIENCE_S) as answer:
             return int(answer.status)
     except urllib.error.HTTPError as error:
         error.close()
         return error.code
 
 
+def _post(listener: socket.socket, path: str) -> int:
+    return _status(listener, path, b"")
+
+
+def _write_service(recipe: Recipe, work: str, period_s: int = 10**10) -> None:
+    """Write the FastAPI example. By default, its periodic job is never due."""
+    recipe.write("main.py", work)
+    path = recipe.folder / "main.py"
+    code, count = re.subn(r"(?m)^PERIOD = \d+", f"PERIOD = {period_s}", path.read_text())
+    assert count == 1
+    path.write_text(code)
+
+
 def test_the_fastapi_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
     recipe: Recipe, listener: socket.socket
 ) -> None:
-    recipe.write("main.py", "await desk.work_async()")
+    _write_service(recipe, "await desk.work_async()")
     fd = listener.fileno()
-    recipe.start("uvicorn main:app", "--fd", str(fd), fds=[fd])
+    server = recipe.start("uvicorn main:app", "--fd", str(fd), fds=[fd])
     with ThreadPoolExecutor() as pool:
         first = pool.submit(_post, listener, "/reports/2026")
         recipe.wait_until_work_begins()
@@ -64,6 +77,74 @@ def test_the_fastapi_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
         recipe.locks.flush()
         assert lost.result() == 500
         recipe.let_work_end()
+    eventually(lambda: "was lost" in server.said(), PATIENCE_S)
+    assert "Traceback" not in server.said()  # so the 500 came from the handler
+
+
+@pytest.mark.parametrize(
+    ("fault", "cause"), [("outage", "connection was refused"), ("acl", "permission was denied")]
+)
+def test_the_fastapi_recipe_does_not_start_if_it_cannot_lock(recipe, listener, fault, cause):
+    _write_service(recipe, "pass")
+    if fault == "outage":
+        recipe.locks.kill()
+    else:
+        recipe.locks.command("ACL", "SETUSER", "default", "-pexpire")
+    server = _serve(recipe, listener, "main:app")
+    assert server.wait() != 0
+    assert re.search(f"NoQuorum: .*{cause}", server.said())
+
+
+def test_the_fastapi_recipe_is_ready_only_while_its_server_replies(recipe, listener):
+    _write_service(recipe, "pass")
+    _serve(recipe, listener, "main:app")
+    assert _status(listener, "/ready") == 200
+    locks = recipe.locks
+    for fail, recover in (locks.kill, locks.restart), (locks.pause, locks.resume):
+        fail()
+        assert _status(listener, "/ready") == 503
+        recover()
+        eventually(lambda: _status(listener, "/ready") == 200, 10)
+
+
+RECORD_RUN = "desk.desk.rpush('runs', time.time())"
+
+
+def test_the_periodic_job_runs_once_in_each_period_among_three_processes(recipe, listener):
+    _write_service(recipe, RECORD_RUN, period_s=3)
+    servers = [_serve(recipe, listener, "main:app") for _ in range(3)]
+    eventually(lambda: all("Uvicorn running" in each.said() for each in servers), PATIENCE_S)
+    recipe.desk.command("DEL", "runs")
+    eventually(lambda: recipe.desk.command("LLEN", "runs") >= 4, PATIENCE_S)
+    for server in servers:
+        _stop(server)
+        assert "Traceback" not in server.said()
+    periods = [round(float(at) / 3) for at in recipe.desk.command("LRANGE", "runs", 0, -1)]
+    assert periods == sorted(set(periods))
+
+
+LONG_RUN = "desk.desk.rpush('began', desk.os.getpid()); await asyncio.sleep(3600)"
+
+
+def test_the_periodic_job_outlasts_a_loss_and_releases_its_lock_at_sigterm(recipe, listener):
+    _write_service(recipe, LONG_RUN, period_s=1)
+    server = _serve(recipe, listener, "main:app")
+    recipe.wait_until_work_begins()
+    recipe.locks.flush()
+    recipe.wait_until_work_begins()
+    assert "LockLost" in server.said()
+    assert recipe.locks.command("EXISTS", "lock:prices")
+    _stop(server)
+    assert not recipe.locks.command("EXISTS", "lock:prices")
+
+
+def test_a_background_task_that_is_not_cancelled_leaves_its_key(recipe, listener):
+    _write_service(recipe, LONG_RUN, period_s=1)
+    _edit(recipe, "main.py", r" +task.cancel\(\)\n.*\n")
+    server = _serve(recipe, listener, "main:app")
+    recipe.wait_until_work_begins()
+    _stop(server)
+    assert recipe.locks.command("EXISTS", "lock:prices")
 
 
 @pytest.mark.parametrize("server", ["gunicorn", pytest.param("uwsgi", marks=pytest.mark.slow)])
@@ -93,20 +174,22 @@ def test_the_flask_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
 
 
 @pytest.mark.parametrize(
-    ("name", "work", "command"),
-    [("main.py", "await desk.work_async()", "uvicorn"), ("reports.py", "desk.work()", "gunicorn")],
+    ("command", "status", "cause"),
+    [("uvicorn", 503, "fails: "), ("gunicorn", 500, "NoQuorum")],
     ids=["fastapi", "flask"],
 )
 def test_a_request_fails_in_an_outage_and_finishes_in_a_deploy(
-    recipe, listener, name, work, command
+    recipe, listener, command, status, cause
 ):
-    recipe.write(name, work)
+    _write_service(recipe, "await desk.work_async()")
+    recipe.write("reports.py", "desk.work()")
     fd = listener.fileno()
     how = {"uvicorn": ["--fd", str(fd)], "gunicorn": ["--bind", f"fd://{fd}"]}
     server = recipe.start(command, *how[command], fds=[fd])
+    assert _status(listener, "/") == 404  # it has started
     recipe.locks.kill()
-    assert _post(listener, "/reports/2026") == 500
-    eventually(lambda: "NoQuorum" in server.said(), PATIENCE_S)
+    assert _post(listener, "/reports/2026") == status
+    eventually(lambda: cause in server.said(), PATIENCE_S)
     assert not recipe.desk.command("EXISTS", "began")
     recipe.locks.restart()
     with ThreadPoolExecutor() as pool:
@@ -245,7 +328,7 @@ async def rows():
 
 def _serve_exports(recipe: Recipe, listener: socket.socket, generator: str = "") -> Program:
     """Start the streaming example. A `generator` takes the lock instead of the dependency."""
-    recipe.write("main.py", "pass")
+    _write_service(recipe, "pass")
     recipe.write("exports.py", "import time; time.sleep(0.1)")
     if generator:
         setup = (
@@ -285,7 +368,7 @@ async def forward(request, call_next):
 
 @pytest.mark.parametrize("middleware", ["", MIDDLEWARE], ids=["bare", "middleware"])
 def test_a_stream_that_loses_its_lock_has_all_its_rows(recipe, listener, middleware):
-    recipe.write("main.py", "pass")
+    _write_service(recipe, "pass")
     recipe.write("exports.py", "number == 30 and desk.work()")
     with (recipe.folder / "main.py").open("a") as main:
         main.write(middleware)
@@ -300,7 +383,7 @@ def test_a_stream_that_loses_its_lock_has_all_its_rows(recipe, listener, middlew
 
 
 def test_a_paused_download_keeps_its_lock_only_until_max_hold(recipe, listener):
-    recipe.write("main.py", "pass")
+    _write_service(recipe, "pass")
     recipe.write("exports.py", "yield bytes(1_000_000)")  # in all, more than the sockets can buffer
     path = recipe.folder / "exports.py"
     path.write_text(re.sub(r"max_hold=\w+", "max_hold=12_000", path.read_text()))
@@ -444,9 +527,14 @@ def _next_leader(recipe: Recipe, limit_s: float = PATIENCE_S) -> int:
     return int(eventually(lambda: recipe.desk.command("GET", "leader"), limit_s))
 
 
-def test_a_background_task_passes_its_lock_on_at_sigterm_and_outlasts_a_loss(recipe, listener):
-    recipe.write("background.py", LEADER_STEP)
-    servers = [_serve(recipe, listener, "background:app") for _ in range(3)]
+def test_a_leader_as_the_task_passes_its_lock_on_at_sigterm_and_outlasts_a_loss(recipe, listener):
+    recipe.write("async_leader.py", LEADER_STEP)
+    _edit(recipe, "async_leader.py", r"asyncio.run.*")
+    _write_service(recipe, "pass")
+    path = recipe.folder / "main.py"
+    service = path.read_text().replace("(import_periodically())", "(lead(client))")
+    path.write_text(f"from async_leader import lead\n{service}")
+    servers = [_serve(recipe, listener, "main:app") for _ in range(3)]
     eventually(lambda: all("Uvicorn running" in each.said() for each in servers), PATIENCE_S)
     pid = _next_leader(recipe)
     leader, standby, successor = sorted(servers, key=lambda each: each.pid != pid)
@@ -456,16 +544,7 @@ def test_a_background_task_passes_its_lock_on_at_sigterm_and_outlasts_a_loss(rec
     assert "Traceback" not in leader.said() + standby.said()
 
     recipe.locks.flush()
-    eventually(lambda: "LockLost" in successor.said(), PATIENCE_S)
+    eventually(lambda: "not leading" in successor.said(), PATIENCE_S)
     assert _next_leader(recipe) == successor.pid
     _stop(successor)
     assert not recipe.locks.keys()
-
-
-def test_a_background_task_that_is_not_cancelled_leaves_its_key(recipe, listener):
-    recipe.write("background.py", LEADER_STEP)
-    _edit(recipe, "background.py", r" +task.cancel\(\)\n.*\n")
-    server = _serve(recipe, listener, "background:app")
-    _next_leader(recipe)
-    _stop(server)
-    assert recipe.locks.keys() == [b"lock:leader"]
