@@ -22,7 +22,7 @@ from support.helpers import run_script
 
 from redlock_fast import ConfigurationError, compat
 from redlock_fast.compat import redis_lock, redis_lock_asyncio, redlock_py
-from redlock_fast.compat._shared.fast_path import native
+from redlock_fast.compat._shared.fast_path import main_api
 from redlock_fast.compat.redlock_py import (
     CannotObtainLock,
     Lock,
@@ -347,7 +347,7 @@ def test_class_attributes_of_a_subclass_override_the_default_settings() -> None:
 
     dlm = Patient(ONE)
     assert (dlm.retry_count, dlm.retry_delay) == (7, 3)
-    assert native.settings(dlm._rf_route()).drift_factor == 0.05
+    assert main_api.settings(dlm._rf_route()).drift_factor == 0.05
 
     class Hasty(Redlock):
         master_timeout = 0

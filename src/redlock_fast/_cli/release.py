@@ -41,7 +41,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> int:
     """Delete the lock's key on each master where it holds the given token."""
-    from redlock_fast.compat._shared.fast_path.native import (
+    from redlock_fast.compat._shared.fast_path.main_api import (
         release_token,  # accepts any token format
     )
 

@@ -30,11 +30,11 @@ from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol.round.rules import NS_PER_MS
 from redlock_fast.compat._shared.backend import Grant, Granted
 from redlock_fast.compat._shared.direct_redlock import AsyncDirect
-from redlock_fast.compat._shared.fast_path import keep_alive, native
+from redlock_fast.compat._shared.fast_path import keep_alive, main_api
 from redlock_fast.compat._shared.fast_path.eligibility import is_client
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast
 from redlock_fast.compat._shared.fast_path.logins import options_of
-from redlock_fast.compat._shared.fast_path.native import shown
+from redlock_fast.compat._shared.fast_path.main_api import shown
 from redlock_fast.compat._shared.fast_path.pools import why_not_plain
 from redlock_fast.compat._shared.fast_path.releases import release, stop_background
 from redlock_fast.compat._shared.old_pickles import pickled_as
@@ -92,7 +92,7 @@ sys.modules["redlock_fast.compat._shared.direct"] = sys.modules[AsyncDirect.__mo
 _OF_POOLS = {"loop", "maxsize", "minsize", "parser"}
 _HOOKS = {"commands_factory", "connection_cls", "pool_cls"}
 
-# The types of an acquired lock: from the native client, or through the user's clients.
+# The types of an acquired lock: from the fast client, or through the user's clients.
 _HOLDS = (aio.Lock, Grant)
 
 
@@ -127,7 +127,7 @@ class Lock:
         self.lock_manager = lock_manager
         self.resource = resource
         self.lock_timeout = lock_timeout
-        self._rf_held = id  # the native lock, or its identifier alone
+        self._rf_held = id  # the fast lock, or its identifier alone
         self._rf_valid = valid
         # An identifier chosen by the program may be reused.
         self._rf_may_recur = not isinstance(id, _HOLDS)
@@ -164,7 +164,7 @@ class Lock:
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
         """Release the lock. If the body has raised, a release error is only added as a note."""
         if kind is GeneratorExit and isinstance(self._rf_held, aio.Lock):
-            # On GeneratorExit, the native lock releases without suspending.
+            # On GeneratorExit, the fast lock releases without suspending.
             await self._rf_held.__aexit__(kind, exc, traceback)
             return
         try:
@@ -172,7 +172,7 @@ class Lock:
         except LockError as error:
             if exc is None:
                 raise
-            native.add_note(exc, error)
+            main_api.add_note(exc, error)
 
 
 @pickled_as("_client", "_reason", "_made", "_retrying", "_applied", "_prune_size")
@@ -241,7 +241,7 @@ class Aioredlock(DropIn):
         self._rf_prune_size = 64
 
     def _rf_connect_to(self, masters: list[Any]) -> None:
-        """Create a native client, or one that uses redis-py clients. Raises ConfigurationError."""
+        """Create a fast client, or one that uses redis-py clients. Raises ConfigurationError."""
         clients = [each for each in masters if is_client(each)]
         if any(type(each).__module__.startswith("aioredis.") for each in clients):
             raise ConfigurationError("masters: aioredis is not supported; use redis.asyncio.Redis")
@@ -275,7 +275,7 @@ class Aioredlock(DropIn):
             return
         most = self.retry_delay_max
         least = self.retry_delay_min / most if self.retry_delay_min < most else 1.0
-        settings = native.settings(self._rf_client)
+        settings = main_api.settings(self._rf_client)
         settings.retries = retries
         delay_ms = arguments.milliseconds("retry_delay_max", ms_of("retry_delay_max", most))
         settings.retry_delay_ns = delay_ms * NS_PER_MS
@@ -362,7 +362,7 @@ class Aioredlock(DropIn):
             if valid and isinstance(held, _HOLDS):
                 if await self._rf_client_of(held).extend(held, ttl):
                     return
-                by_token = native.has_expired(held) and self._locks.get(lock.resource) is lock
+                by_token = main_api.has_expired(held) and self._locks.get(lock.resource) is lock
             if by_token:
                 hold = await self._rf_client.extend_as(lock.resource, lock.id.encode(), ttl)
                 if hold is not None:
@@ -394,12 +394,12 @@ class Aioredlock(DropIn):
     async def _rf_release(self, lock: Lock) -> bool:
         """Delete a lock's keys. Return False if the lock was lost."""
         held, client = lock._rf_held, self._rf_client
-        if not isinstance(held, _HOLDS) or held.lost or native.may_remain(held):
+        if not isinstance(held, _HOLDS) or held.lost or main_api.may_remain(held):
             self._rf_stop_renewal(lock)
             held = lock.id.encode()
         elif not held.held:
             return not held.lost
-        if isinstance(client, AsyncDirect) and not native.is_lock(held):
+        if isinstance(client, AsyncDirect) and not main_api.is_lock(held):
             is_grant = isinstance(held, Grant)
             return bool(
                 await (client.release(held) if is_grant else client.release_as(lock.resource, held))
@@ -461,8 +461,8 @@ class Aioredlock(DropIn):
             await self._rf_client.aclose()
 
     def _rf_client_of(self, hold: Any) -> Any:
-        """Return the client to use for `hold`: a native lock may belong to another manager."""
-        return self._rf_client if type(hold) is Grant else native.client_of(hold)
+        """Return the client to use for `hold`: a fast lock may belong to another manager."""
+        return self._rf_client if type(hold) is Grant else main_api.client_of(hold)
 
     def _rf_ttl(self, lock_timeout: float | None) -> Milliseconds:
         seconds = self.internal_lock_timeout if lock_timeout is None else lock_timeout
@@ -477,7 +477,7 @@ class Aioredlock(DropIn):
 def _lasts(lock: Lock) -> bool:
     """Whether a lock is valid, or still renewed although replies are late."""
     task = getattr(lock._rf_held, "renewal", None)
-    is_open = native.is_open(lock._rf_held) or (task is not None and not task.done())
+    is_open = main_api.is_open(lock._rf_held) or (task is not None and not task.done())
     return lock.valid or (lock.lock_timeout is None and is_open)
 
 
@@ -487,7 +487,7 @@ def _report(hold: Granted, reason: str) -> None:
 
 @contextmanager
 def _failures() -> Iterator[None]:
-    """Convert the native client's errors to aioredlock's."""
+    """Convert the fast client's errors to aioredlock's."""
     try:
         yield
     except NoQuorum as error:
@@ -497,7 +497,7 @@ def _failures() -> Iterator[None]:
 
 
 def _master(connection: Any) -> Any:
-    """Convert one entry of aioredlock's `redis_connections` to the native client's format."""
+    """Convert one entry of aioredlock's `redis_connections` to the fast client's format."""
     if isinstance(connection, (tuple, list)):
         host, port = connection
         return {"host": host, "port": port}

@@ -9,7 +9,7 @@ Same names, seconds, results, errors, and keys on the masters, so both may run s
 errors are pottery's own classes where it is installed. What differs on purpose:
 docs/guides/migrating/pottery.md.
 
-Locks on the same plain redis-py clients share one native client. With customized clients, commands
+Locks on the same plain redis-py clients share one fast client. With customized clients, commands
 are sent through those clients; see `compat.path_of`.
 
 `strict = True` in this module makes `ReleaseUnlockedLock` replace the exception of a with-block
@@ -146,7 +146,7 @@ class Redlock(BaseLock):
     __slots__ = ()
 
     _rf_name = "redlock"
-    _rf_native_type = Fast
+    _rf_fast_type = Fast
     _rf_direct_type = Direct
 
     def __init__(
@@ -256,7 +256,7 @@ class AIORedlock(BaseLock):
     __slots__ = ()
 
     _rf_name = "aioredlock"
-    _rf_native_type = FastByLoop
+    _rf_fast_type = FastByLoop
     _rf_direct_type = AsyncDirect
 
     @staticmethod

@@ -53,7 +53,7 @@ logger = logging.getLogger("redis.lock")
 class Lock(BaseLock, redis.lock.Lock):
     """A lock on one server, using a client of redis-py or valkey-py.
 
-    The constructor does no I/O. With a plain client, locks of one connection pool share a native
+    The constructor does no I/O. With a plain client, locks of one connection pool share a fast
     connection. With any other client, or an assigned script, commands go through the client as the
     original's do, and nothing is renewed; see `compat.path_of`. A subclass may override
     `do_acquire` (then called every `sleep` seconds), `do_release`, `do_extend` and `do_reacquire`.
@@ -82,7 +82,7 @@ class Lock(BaseLock, redis.lock.Lock):
         redlock_fast.ConfigurationError: `redis` is not a client.
     """
 
-    _rf_native_type = Fast
+    _rf_fast_type = Fast
     _rf_plain_sources = sources_of(redis.lock.Lock)
     _rf_new_local: Any = HeldByThread
 

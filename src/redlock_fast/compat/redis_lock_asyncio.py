@@ -74,7 +74,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
     Arguments, attributes and errors: see `redlock_fast.compat.redis_lock.Lock`.
     """
 
-    _rf_native_type = AsyncFast
+    _rf_fast_type = AsyncFast
     _rf_plain_sources = sources_of(redis.asyncio.lock.Lock)
 
     @staticmethod

@@ -306,7 +306,7 @@ class RedLock(DropIn):
         if self.quorum != len(self.redis_nodes) // 2 + 1:
             return "quorum is assigned"
         settings = CLOCK_DRIFT_FACTOR, assigned(self.master_timeout)
-        return shared(self.redis_nodes, _make_native, settings, True)
+        return shared(self.redis_nodes, _make_fast, settings, True)
 
     def _rf_acquire_directly(self, name: Name, ttl: arguments.Milliseconds) -> Granted | None:
         hooked = is_overridden(self.acquire_node, _ACQUIRE_NODE)
@@ -361,7 +361,7 @@ def _delete(node: Any, name: Name, token: Token | None) -> Any:
     return run_script(node, RELEASE.text, (name,), (token,))
 
 
-def _make_native(nodes: list[Any], drift: float, timeout: int | None) -> Fast:
+def _make_fast(nodes: list[Any], drift: float, timeout: int | None) -> Fast:
     if any(hasattr(node, "_release_script") for node in nodes):
         raise NotPlain("a node has its own _release_script")
     limit = timeouts_of(nodes) if timeout is None else timeout

@@ -1,4 +1,4 @@
-"""The types of acquired locks, whether from the native client or through the user's clients."""
+"""The types of acquired locks, whether from the fast client or through the user's clients."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Token: TypeAlias = str | bytes
 
 
 class Grant:
-    """A lock acquired through the user's clients, with a native lock's I/O-free attributes."""
+    """A lock acquired through the user's clients, with a fast lock's I/O-free attributes."""
 
     def __init__(self, resource: Name, token: Token, ttl: Milliseconds, deadline_ns: int) -> None:
         self.resource = resource

@@ -8,7 +8,7 @@ from weakref import WeakSet, ref
 
 from redlock_fast._api.lock import BaseLock
 from redlock_fast.compat._shared.backend import Granted, Token
-from redlock_fast.compat._shared.fast_path import native
+from redlock_fast.compat._shared.fast_path import main_api
 
 __all__ = ["Holding", "Taken", "is_live", "token_of"]
 
@@ -16,12 +16,12 @@ __all__ = ["Holding", "Taken", "is_live", "token_of"]
 Holding: TypeAlias = Granted | Token | None
 
 
-def is_live(held: object) -> TypeGuard[native.Lock]:
-    """Whether this is a native lock with validity left.
+def is_live(held: object) -> TypeGuard[main_api.Lock]:
+    """Whether this is a fast lock with validity left.
 
     Anything else is extended and released by its token: past our own deadline, only the servers
     know whether other code has extended the key. The same applies to a lock whose deadline has
-    passed during its native extension; see `native.has_expired`.
+    passed during its own `extend`; see `main_api.has_expired`.
     """
     lock = held if isinstance(held, BaseLock) else None
     return lock is not None and lock._left_ns() > 0
@@ -29,7 +29,7 @@ def is_live(held: object) -> TypeGuard[native.Lock]:
 
 def token_of(held: Holding) -> bytes | None:
     """Return the token of `held` as bytes; None if `held` is None or a parent process's lock."""
-    if held is None or (native.is_lock(held) and not native.is_local(held)):
+    if held is None or (main_api.is_lock(held) and not main_api.is_local(held)):
         return None
     token = getattr(held, "token", held)
     return token if isinstance(token, bytes) else str(token).encode()
@@ -42,7 +42,7 @@ class Taken:
     the lock must not release it after another caller has acquired it through the same object.
 
     Attributes:
-        last: the latest native lock or `Grant`, or its token after the release.
+        last: the latest fast lock or `Grant`, or its token after the release.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""Reports whether a drop-in uses the native client (the fast path) or the user's client."""
+"""Reports whether a drop-in uses the fast client (the fast path) or the user's client."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ class LockPath(NamedTuple):
 
 
 class NotPlain(Exception):
-    """The native client cannot reproduce the behaviour of the user's. The message says why."""
+    """The fast client cannot reproduce the behaviour of the user's. The message says why."""
 
 
 class DropIn:
-    """A lock or lock manager that sends through either the native client or the user's client.
+    """A lock or lock manager that sends through either the fast client or the user's client.
 
     Programs subclass the drop-ins, and may use any private name that the original leaves free. So
     in all public classes, private members that the original lacks have the prefix `_rf_`.
@@ -40,11 +40,11 @@ class DropIn:
     __slots__ = ()
 
     def _rf_route(self) -> object:
-        """Return the native client for the current settings, or a str that says why none fits."""
+        """Return the fast client for the current settings, or a str that says why none fits."""
         raise NotImplementedError
 
     def _rf_fast(self) -> Any:
-        """Return the native client. If the user's client must be used, log why and return None."""
+        """Return the fast client. If the user's client must be used, log why and return None."""
         route = self._rf_route()
         if isinstance(route, str):
             log_path(route)

@@ -64,7 +64,7 @@ def timeouts_of(servers: Iterable[Any], least_connect_ms: int = FIXED_CONNECT_MS
 
 
 def _options(server: Any) -> Mapping[str, Any]:
-    """A server's redis-py keywords. Invalid ones are left for the native client to report."""
+    """A server's redis-py keywords. Invalid ones are left for the fast client to report."""
     if isinstance(server, Mapping):
         return server
     if isinstance(server, str):

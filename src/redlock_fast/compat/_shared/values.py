@@ -1,7 +1,7 @@
-"""Converts other packages' lock names, durations and counts to the native client's types.
+"""Converts other packages' lock names, durations and counts to the fast client's types.
 
 Programs write huge numbers for "never", and the originals accept them. So durations and counts are
-clamped to the native limits, of 139 years and 2**31 - 1.
+clamped to the main API's limits, of 139 years and 2**31 - 1.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def clamped(value: Any, most: int) -> Any:
 
 
 def span(ms: int) -> Milliseconds:
-    """Return `ms` as a native ttl: a timedelta if it is below 1000, to avoid `ShortTTLWarning`."""
+    """Return `ms` as the main API's ttl: a timedelta below 1000, to avoid `ShortTTLWarning`."""
     if ms > MAX_MS and isinstance(ms, Integral):
         return MAX_MS
     return timedelta(milliseconds=ms) if 0 < ms < 1000 else ms

@@ -1,1 +1,1 @@
-"""Lets a drop-in bypass the user's Redis client, and lock through a shared native client."""
+"""Lets a drop-in bypass the user's Redis client, and lock through a shared fast client."""

@@ -129,7 +129,7 @@ def _check_class(kind: type, methods: tuple[Any, ...]) -> str:
 def check_eventlet() -> str:
     """Return a reason if eventlet has patched the process, or "".
 
-    The native client for threads cannot yield to eventlet's hub while it waits.
+    The fast client for threads cannot yield to eventlet's hub while it waits.
     """
     patcher = _modules.get("eventlet.patcher")
     is_patched = None if patcher is None else getattr(patcher, "is_monkey_patched", None)

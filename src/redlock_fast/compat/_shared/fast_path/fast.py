@@ -1,4 +1,4 @@
-"""The fast path: subclasses of this library's native clients, configured for the drop-ins.
+"""The fast path: subclasses of the main API's clients, configured for the drop-ins.
 
 Other code may delete, take over or extend a drop-in's key, so these clients never grant or queue
 from local state. Their users cannot close them, so they disconnect when they are dropped.
@@ -17,7 +17,7 @@ from redlock_fast import asyncio as aio
 from redlock_fast._api.worker_exit import at_worker_exit
 from redlock_fast._locking.request import Contract
 from redlock_fast.client import Redlock
-from redlock_fast.compat._shared.fast_path import keep_alive, native, shutdown
+from redlock_fast.compat._shared.fast_path import keep_alive, main_api, shutdown
 from redlock_fast.compat._shared.paths import log_path
 
 __all__ = ["AsyncFast", "Fast", "FastByLoop"]
@@ -30,7 +30,7 @@ log = logging.getLogger("redlock_fast")
 
 
 class Fast(Redlock):
-    """The native client for threads.
+    """The fast client for threads.
 
     Attributes:
         greeted_in: the fork generation in which a release last waited for connecting masters.
@@ -38,8 +38,8 @@ class Fast(Redlock):
 
     _rf_contract = DROP_IN
     greeted_in = None
-    owned_as = native.owned
-    extend_as = native.adopt
+    owned_as = main_api.owned
+    extend_as = main_api.adopt
     __del__ = shutdown.leave_minority
 
     def __init__(self, masters: Any, **settings: Any) -> None:
@@ -49,13 +49,13 @@ class Fast(Redlock):
 
 
 class AsyncFast(aio.Redlock):
-    """The native client for asyncio. Attributes: see `Fast`."""
+    """The fast client for asyncio. Attributes: see `Fast`."""
 
     _rf_contract = DROP_IN
     greeted_in = None
-    acquire_as = native.acquire_as
-    owned_as = native.owned
-    extend_as = native.adopt
+    acquire_as = main_api.acquire_as
+    owned_as = main_api.owned
+    extend_as = main_api.adopt
     _keep_driver = keep_alive.keep_async_driver
     __del__ = shutdown.abandon
 
@@ -94,12 +94,12 @@ def _has_closed_stream(logger: logging.Logger) -> bool:
 @cache  # some workers run both kinds of exit hook
 def _warn_of_permanent_locks() -> None:
     """Log one warning if this process holds locks that the program may expect to outlast it."""
-    locks = [lock for lock in keep_alive.permanent_locks() if native.is_open(lock)]
+    locks = [lock for lock in keep_alive.permanent_locks() if main_api.is_open(lock)]
     if locks and not _has_closed_stream(log):
         log.warning(
             "lock %s%s is not yet released at exit, and would expire although it has no timeout; "
             "only if it must outlast its process, set Lock.default_timeout = None",
-            native.shown(locks[0].resource),
+            main_api.shown(locks[0].resource),
             f" (and {len(locks) - 1} more)" if len(locks) > 1 else "",
         )
 

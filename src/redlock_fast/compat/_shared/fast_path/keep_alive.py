@@ -16,7 +16,7 @@ _kept: dict[BaseLock, bool] = {}  # the values are `was_permanent`
 
 
 def keep(held: object, was_permanent: bool) -> None:
-    """Keep a native lock alive until `forget` is called or it is lost. Ignore other values.
+    """Keep a fast lock alive until `forget` is called or it is lost. Ignore other values.
 
     Args:
         was_permanent: the original package gives this key no ttl, so it would outlast the process.

@@ -1,7 +1,7 @@
 # Compiled by Cython, with the C types of logins.pxd.
-"""Gives each new native connection the current credentials of the user's connection pool.
+"""Gives each new connection of a fast client the current credentials of the user's pool.
 
-Compiled, because they are read under the native client's lock, where no Python code may run.
+Compiled, because they are read under the fast client's lock, where no Python code may run.
 """
 
 from __future__ import annotations

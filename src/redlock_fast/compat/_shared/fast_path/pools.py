@@ -1,9 +1,9 @@
 # Compiled by Cython, with the C types of pools.pxd.
-"""Shares a native client between locks that use the same connection pools, until a pool closes.
+"""Shares a fast client between locks that use the same connection pools, until a pool closes.
 
-Closing a pool only takes its native clients out of the cache. Locks that are still held or awaited
+Closing a pool only takes its fast clients out of the cache. Locks that are still held or awaited
 keep their client, which disconnects when the last of them is dropped. As redis-py reconnects after
-`close()`, the next lock gets a new native client.
+`close()`, the next lock gets a new fast client.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ __all__ = ["independent", "shared", "why_not_plain"]
 
 T = TypeVar("T")
 
-# Maps (make, settings, *pool ids) to a native client, or to the reason why none can be used,
+# Maps (make, settings, *pool ids) to a fast client, or to the reason why none can be used,
 # and to weak references to the pools, whose callbacks remove the entry.
 _cache: dict[tuple[Any, ...], tuple[Any, list[ref[Any]]]] = {}
 # Maps the id of a pool, or of a Cluster client, to its keys in `_cache`.
@@ -45,7 +45,7 @@ _keys: dict[int, set[tuple[Any, ...]]] = {}
 def shared(
     clients: Iterable[Any], make: Callable[..., T], settings: tuple[object, ...], is_sync: bool
 ) -> T | str:
-    """Return the shared native client for these redis-py clients, or a str that says why none fits.
+    """Return the shared fast client for these redis-py clients, or a str that says why none fits.
 
     Args:
         make: called with a list of plain clients and `*settings`; may raise `NotPlain`. Its result
@@ -119,7 +119,7 @@ def independent(clients: list[Any]) -> Sequence[MasterOptions]:
     """Return the `MasterOptions` of these clients' servers, which must be distinct.
 
     Raises:
-        NotPlain: the native client cannot use one of them.
+        NotPlain: the fast client cannot use one of them.
         ConfigurationError: there is no server, or one is named twice.
     """
     for client in clients:
@@ -170,7 +170,7 @@ class _Evictor:
 
 
 class _CloseHook:
-    """Wraps a pool's close method to evict its native clients: redis-py has no close event."""
+    """Wraps a pool's close method to evict its fast clients: redis-py has no close event."""
 
     def __init__(self, pool: Any, name: str) -> None:
         self._pool = ref(pool)
@@ -211,7 +211,7 @@ def _collected(pool_id: int, _: object) -> None:
     if not is_finalizing():
         _evict(pool_id)
         return
-    # At exit, finalizers may still use the pool, and no new native client can be made. So keep its
+    # At exit, finalizers may still use the pool, and no new fast client can be made. So keep its
     # entries, without the dead references for which `_cached` would reject them.
     for key in list(_keys.get(pool_id, ())):
         if entry := _cache.get(key):

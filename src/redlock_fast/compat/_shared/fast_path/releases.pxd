@@ -1,6 +1,6 @@
 from redlock_fast._protocol.round.round cimport Round
 from redlock_fast.compat._shared.fast_path.keep_alive cimport forget
-from redlock_fast.compat._shared.fast_path.native cimport client_of, is_open, release_round
+from redlock_fast.compat._shared.fast_path.main_api cimport client_of, is_open, release_round
 
 cdef int NO_QUORUM, UNDECIDED, YES
 

@@ -1,5 +1,5 @@
 # Compiled by Cython, with the C types of releases.pxd.
-"""Releases locks through the native client, for all drop-ins."""
+"""Releases locks through the fast client, for all drop-ins."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from redlock_fast._platform.forks import generation
 from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.round.rules import NO_QUORUM, UNDECIDED, YES
 from redlock_fast.compat._shared.backend import Name
-from redlock_fast.compat._shared.fast_path import native
+from redlock_fast.compat._shared.fast_path import main_api
 from redlock_fast.compat._shared.fast_path.keep_alive import forget
-from redlock_fast.compat._shared.fast_path.native import client_of, is_open, release_round
+from redlock_fast.compat._shared.fast_path.main_api import client_of, is_open, release_round
 from redlock_fast.compat._shared.fast_path.retries import retried
 from redlock_fast.compat._shared.steps import Steps, run
 from redlock_fast.errors import NoQuorum
@@ -29,13 +29,13 @@ def release(
 ) -> Steps[bool]:
     """Delete a lock's key. Returns whether the lock was held until then.
 
-    A valid native lock counts as held unless the servers prove otherwise (rule 9). For a bare
+    A valid fast lock counts as held unless the servers prove otherwise (rule 9). For a bare
     token, the servers' replies decide.
 
     Args:
-        client: the native client for a token. A lock uses its own.
+        client: the fast client for a token. A lock uses its own.
         servers: the user's clients, whose retry policy applies.
-        held: a valid native lock, or a token as bytes.
+        held: a valid fast lock, or a token as bytes.
         may_recur: the program has chosen the token, so a later delete could end its next lock.
 
     Raises:
@@ -44,9 +44,9 @@ def release(
     """
     is_token, error = isinstance(held, bytes), None
     if is_token:
-        round = native.new_release(client, name, held)
+        round = main_api.new_release(client, name, held)
         # Keep a reference until the release ends, or the lock would be reported as dropped.
-        renewed = native.renewed_as(client, round)
+        renewed = main_api.renewed_as(client, round)
         forget(renewed)
     elif is_open(held):
         client = client_of(held)
@@ -54,7 +54,9 @@ def release(
         return False  # another caller has already released the lock
     try:
         try:
-            released = yield native.run_release(client, round, name) if is_token else held.release()
+            released = (
+                yield main_api.run_release(client, round, name) if is_token else held.release()
+            )
         except NoQuorum as failure:
             error = failure
         finally:
@@ -66,13 +68,13 @@ def release(
                 yield from _reconnect(client, servers, name, round, error)
                 released = round.has_deleted()
             else:
-                error = native.release_error(held) if may_recur and round.pending(0) else None
+                error = main_api.release_error(held) if may_recur and round.pending(0) else None
                 released = (yield from _was_held(servers, held, error)) and released
         # A process may release one token and exit without `atexit`. So its first release by token
         # waits for the masters that are still connecting.
         is_first = is_token and client.greeted_in != generation()
         if (may_recur or is_first) and _verdict(round) == YES and round.master_count > 1:
-            yield native.await_minority(client, round)
+            yield main_api.await_minority(client, round)
             client.greeted_in = generation()
         return bool(released)
     finally:
@@ -84,7 +86,7 @@ def release(
                 log.warning(
                     "lock %s may stay until it expires: its release is unconfirmed, and is not "
                     "repeated because its token may be used again",
-                    native.shown(name),
+                    main_api.shown(name),
                 )
 
 
@@ -103,8 +105,8 @@ def release_now(servers: Iterable[Any], held: Any) -> bool:
 
 
 def stop_background(held: object) -> None:
-    """Stop renewing a native lock and keeping it alive, before its key is deleted by token."""
-    if native.is_local(held):
+    """Stop renewing a fast lock and keeping it alive, before its key is deleted by token."""
+    if main_api.is_local(held):
         forget(held)
         client_of(held).stop_renewal(held)
 
@@ -113,14 +115,14 @@ def _verdict(round: Round | None) -> int:
     return UNDECIDED if round is None else round.verdict(0)
 
 
-def _was_held(servers: Iterable[Any], held: native.Lock, error: NoQuorum | None) -> Steps[bool]:
+def _was_held(servers: Iterable[Any], held: main_api.Lock, error: NoQuorum | None) -> Steps[bool]:
     """Reconnect after an unanswered release, and return whether the lock was still held.
 
     A missing key proves a loss only if the delete ran once: a repeated delete finds no key either.
     """
     round = release_round(held)
     yield from _reconnect(client_of(held), servers, held.resource, round, error)
-    return not (round.was_absent() and native.is_in_time(held))
+    return not (round.was_absent() and main_api.is_in_time(held))
 
 
 def _reconnect(
@@ -131,7 +133,7 @@ def _reconnect(
     It retries a query, since a new connection sends the pending delete first, and only once. If
     `error` is given and the delete stays unconfirmed, it raises `NoQuorum`.
     """
-    if round.pending(0) and (error or native.unsent_deletes(client)):
+    if round.pending(0) and (error or main_api.unsent_deletes(client)):
         try:
             query = partial(client.locked, name)
             yield from retried(client, servers, query, error, round.has_lost_reply())

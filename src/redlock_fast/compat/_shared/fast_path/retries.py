@@ -1,4 +1,4 @@
-"""Retries calls of the native client with the retry policy of the user's redis-py client."""
+"""Retries calls of the fast client with the retry policy of the user's redis-py client."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, Final
 from redlock_fast._locking.causes import NO_FAILURES
 from redlock_fast._locking.request import Settings
 from redlock_fast._protocol.round.rules import BACKOFF_FIRST_NS
-from redlock_fast.compat._shared.fast_path import native
+from redlock_fast.compat._shared.fast_path import main_api
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast
 from redlock_fast.compat._shared.redis_errors import ClientErrors, exceptions_of, redis_error
 from redlock_fast.compat._shared.steps import Steps, run, run_async
@@ -35,7 +35,7 @@ def retried(
     error: NoQuorum | None = None,
     is_cut_off: bool = False,
 ) -> Steps[Any]:
-    """Call `verb`, a native client's method, and retry it while it raises `NoQuorum`.
+    """Call `verb`, a fast client's method, and retry it while it raises `NoQuorum`.
 
     Args:
         servers: the user's clients. The retry policy with the most retries applies.
@@ -52,7 +52,7 @@ def retried(
             error = failure
     if isinstance(error, ClientErrors):  # the user's clients have already retried
         raise error
-    while _has_outcome(error, {"CONFIG"}) and native.has_new_login(client):
+    while _has_outcome(error, {"CONFIG"}) and main_api.has_new_login(client):
         yield pause(client)
         try:
             return (yield verb())
@@ -102,15 +102,15 @@ def retried(
 def acquire(client: Any, servers: Iterable[Any], name: Any, ttl: Any, settings: Settings) -> Any:
     """Acquire with `settings`. After `NoQuorum`, retry as the clients in `servers` would."""
     try:
-        return native.acquire_with(client, name, ttl, settings)
+        return main_api.acquire_with(client, name, ttl, settings)
     except NoQuorum as error:
         settings.retries = 0
-        again = partial(native.acquire_with, client, name, ttl, settings)
+        again = partial(main_api.acquire_with, client, name, ttl, settings)
         return run(retried(client, servers, again, error))
 
 
 def pause(client: object) -> object:
-    """Sleep until the native client may reconnect. With asyncio, return an awaitable."""
+    """Sleep until the fast client may reconnect. With asyncio, return an awaitable."""
     return _sleep(client, BACKOFF_FIRST_NS / 1e9)
 
 

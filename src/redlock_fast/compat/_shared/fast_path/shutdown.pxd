@@ -1,4 +1,4 @@
-from redlock_fast.compat._shared.fast_path.native cimport session_of
+from redlock_fast.compat._shared.fast_path.main_api cimport session_of
 
 # A C variable, because finalizers call it after the interpreter has cleared the module's globals.
 cdef object is_finalizing

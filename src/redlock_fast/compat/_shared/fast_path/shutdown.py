@@ -1,5 +1,5 @@
 # Compiled by Cython, with the C types of shutdown.pxd.
-"""What a drop-in's native client does when it is dropped, its pool closes, or the process exits."""
+"""What a drop-in's fast client does when it is dropped, its pool closes, or the process exits."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from redlock_fast import client as sync
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._protocol.round.rules import NS_PER_MS, quorum
 from redlock_fast._protocol.timeouts import PATIENCE_MS
-from redlock_fast.compat._shared.fast_path.native import Client, session_of
+from redlock_fast.compat._shared.fast_path.main_api import Client, session_of
 
 __all__ = ["abandon", "leave_minority", "leave_queues", "settle"]
 

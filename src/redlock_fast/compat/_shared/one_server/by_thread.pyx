@@ -26,7 +26,7 @@ cdef class _Thread:
 
 @cython.final
 cdef class HeldByThread:
-    """Stores each thread's native lock or token. Other attributes are thread-local too."""
+    """Stores each thread's fast lock or token. Other attributes are thread-local too."""
 
     def __cinit__(self):
         kind = threading.local
@@ -49,12 +49,12 @@ cdef class HeldByThread:
             return self._threads.current
 
     cpdef get(self):
-        """Return this thread's native lock or token, or None."""
+        """Return this thread's fast lock or token, or None."""
         cdef tuple entry = self._held.get(self._thread().key)
         return None if entry is None else entry[0]
 
     cpdef keep(self, held):
-        """Record the native lock or token that this thread has acquired."""
+        """Record the fast lock or token that this thread has acquired."""
         cdef _Thread thread = self._thread()
         remove = MethodType(self._held.pop, thread.key)     # cheaper than `partial`
         self._held[thread.key] = held, PyWeakref_NewRef(thread, remove)
@@ -68,7 +68,7 @@ cdef class HeldByThread:
 
     @property
     def held(self):
-        """This thread's native lock or token, or None."""
+        """This thread's fast lock or token, or None."""
         return self.get()
 
     @property

@@ -14,7 +14,7 @@ from typing import Any
 from weakref import ref
 
 from redlock_fast.compat._shared.commands import run_script, set_if_free
-from redlock_fast.compat._shared.fast_path import native
+from redlock_fast.compat._shared.fast_path import main_api
 from redlock_fast.compat._shared.fast_path.eligibility import is_client
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast, Fast
 from redlock_fast.compat._shared.old_pickles import pickled_as
@@ -55,7 +55,7 @@ class HeldBy:
         return last if mine is None or mine.held is None else mine
 
     def keep(self, held: Any) -> None:
-        """Record the native lock or token that the current thread or task has acquired."""
+        """Record the fast lock or token that the current thread or task has acquired."""
         mine, caller, by_caller = Held(), self._caller(), self._by_caller
         mine.held = held
         if by_caller:
@@ -73,7 +73,7 @@ class HeldBy:
 
     @property
     def held(self) -> Any:
-        """The caller's native lock or token, else the latest acquired one; or None."""
+        """The caller's fast lock or token, else the latest acquired one; or None."""
         return self._mine().held
 
     @property
@@ -103,10 +103,10 @@ class BaseLock(DropIn):
     _rf_renews_despite_timeout = False  # set by python-redis-lock's `auto_renewal`
     _rf_has_own_script = False  # set by `LazyScript` when a script is assigned to this instance
     _rf_set_directly: object = None  # the last token that was set through the user's client
-    _rf_interrupted: object = None  # the native lock whose release was interrupted, or has raised
+    _rf_interrupted: object = None  # the fast lock whose release was interrupted, or has raised
 
     # Set by the sync and the asyncio class.
-    _rf_native_type: type[Fast | AsyncFast]
+    _rf_fast_type: type[Fast | AsyncFast]
     _rf_new_local: Callable[[], Any]
     _rf_plain_sources: tuple[str, ...]
     do_acquire: Callable[..., object]
@@ -144,7 +144,7 @@ class BaseLock(DropIn):
     def register_scripts(self) -> None:
         """Do nothing: scripts are registered on use. The constructor calls this for subclasses."""
 
-    # -- choosing between the native client and the user's ---------------------------------------
+    # -- choosing between the fast client and the user's ---------------------------------------
 
     def _rf_route(self) -> Fast | AsyncFast | str:
         return route_of(self)  # type: ignore[no-any-return]
@@ -156,8 +156,8 @@ class BaseLock(DropIn):
             return run_script(self.redis, getattr(self, _SOURCES[name]), (self.name,), args)
         return getattr(self, name)(keys=[self.name], args=list(args), client=self.redis)
 
-    def _rf_set(self, token: Any, client: native.Client | None = None) -> Any:
-        """Send SET NX through the user's client. `client` is the native one that may renew it."""
+    def _rf_set(self, token: Any, client: main_api.Client | None = None) -> Any:
+        """Send SET NX through the user's client. The fast `client`, if any, may renew it."""
         return set_if_free(self.redis, self.name, token, self._rf_expiry_ms(client))
 
     # -- arguments -------------------------------------------------------------------------------
@@ -165,13 +165,13 @@ class BaseLock(DropIn):
     def _rf_encode(self, value: Any) -> Any:
         return value if isinstance(value, bytes) else self.redis.get_encoder().encode(value)
 
-    def _rf_expiry_ms(self, client: native.Client | None) -> int | None:
+    def _rf_expiry_ms(self, client: main_api.Client | None) -> int | None:
         """Return the PX for a SET through the user's client, or None for no expiry.
 
-        `default_timeout` applies only with a native `client`, since nothing else renews the key.
+        `default_timeout` applies only with a fast `client`, since nothing else renews the key.
         """
         if client is not None:
-            return native.ttl_ms(client, ttl_of(self))
+            return main_api.ttl_ms(client, ttl_of(self))
         if not (seconds := self.timeout):
             return None
         if type(seconds) is int and seconds <= MAX_SECONDS:
@@ -204,13 +204,13 @@ class BaseLock(DropIn):
         held = held_of(self)
         if held is None:
             raise self._rf_error("LockError", f"cannot {what} a lock that is not held here")
-        if self.timeout is None or (not self.timeout and native.is_lock(held)):
+        if self.timeout is None or (not self.timeout and main_api.is_lock(held)):
             raise self._rf_error("LockError", f"cannot {what} a lock without a timeout")
 
     def _rf_exit_failed(self, error: Exception, exc: BaseException | None) -> None:
         """Raise or log a with-block's release error, or note it on the body's exception `exc`."""
         if exc is not None:
-            native.add_note(exc, error)
+            main_api.add_note(exc, error)
         elif self.raise_on_release_error or not isinstance(error, self._rf_errors.LockError):
             raise error
         else:

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast.compat._shared.current_lock import is_live
-from redlock_fast.compat._shared.fast_path import keep_alive, native
+from redlock_fast.compat._shared.fast_path import keep_alive, main_api
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast, Fast
 from redlock_fast.compat._shared.fast_path.logins import options_of
 from redlock_fast.compat._shared.fast_path.pools import shared
@@ -31,8 +31,8 @@ _RETRY_DELAY_MS = 99
 _SCRIPTS = ("lua_release", "lua_extend", "lua_reacquire")
 
 
-def _make_native(clients: list[Any], kind: Callable[..., Fast | AsyncFast]) -> Fast | AsyncFast:
-    """Create the native client that `shared` caches for these redis-py clients."""
+def _make_fast(clients: list[Any], kind: Callable[..., Fast | AsyncFast]) -> Fast | AsyncFast:
+    """Create the fast client that `shared` caches for these redis-py clients."""
     timeouts = timeouts_of(clients, least_connect_ms=1)
     try:
         return kind(options_of(clients), retry_delay=_RETRY_DELAY_MS, master_timeout=timeouts)
@@ -44,13 +44,13 @@ class Held:
     """Stores the lock that a drop-in's lock object currently holds.
 
     Attributes:
-        held: the native lock; or only a token, which came from elsewhere; or None.
+        held: the fast lock; or only a token, which came from elsewhere; or None.
     """
 
     held: Any = None
 
     def keep(self, held: Any) -> None:
-        """Record an acquired native lock or token."""
+        """Record an acquired fast lock or token."""
         self.held = held
 
     def drop(self, held: Any) -> None:
@@ -70,8 +70,8 @@ class Held:
 
 
 def held_token(held: Any) -> Any:
-    """Return a native lock's token. A bare token, or None, is returned unchanged."""
-    return native.token(held) if native.is_lock(held) else held
+    """Return a fast lock's token. A bare token, or None, is returned unchanged."""
+    return main_api.token(held) if main_api.is_lock(held) else held
 
 
 def sources_of(lock: Any) -> tuple[str, str, str]:
@@ -80,13 +80,13 @@ def sources_of(lock: Any) -> tuple[str, str, str]:
 
 
 def route_of(lock: BaseLock) -> Any:
-    """Return the lock's native client, or a str that says why the user's client must be used."""
-    kind = lock._rf_native_type
-    return why_custom(lock) or shared((lock.redis,), _make_native, (kind,), kind is Fast)
+    """Return the lock's fast client, or a str that says why the user's client must be used."""
+    kind = lock._rf_fast_type
+    return why_custom(lock) or shared((lock.redis,), _make_fast, (kind,), kind is Fast)
 
 
 def fast_of(lock: BaseLock) -> Any:
-    """Return the native client. If the user's client must be used, log why and return None."""
+    """Return the fast client. If the user's client must be used, log why and return None."""
     route = route_of(lock)
     if type(route) is str:
         log_path(route)
@@ -95,7 +95,7 @@ def fast_of(lock: BaseLock) -> Any:
 
 
 def why_custom(lock: BaseLock) -> str:
-    """Describe a customization of this lock that the native client would ignore, or return ""."""
+    """Describe a customization of this lock that the fast client would ignore, or return ""."""
     kind = type(lock)
     own_local = lock._rf_own_local  # read first, because that converts an old pickle
     if (
@@ -141,7 +141,7 @@ def wait_ms_of(lock: BaseLock, blocking: bool | None, blocking_timeout: float | 
 
 
 def keep(lock: BaseLock, hold: Any) -> bool:
-    """Record the native lock `hold` and return True. Return False if `hold` is None."""
+    """Record the fast lock `hold` and return True. Return False if `hold` is None."""
     if hold is not None:
         local = lock.local
         if type(local) is HeldByThread:
@@ -155,7 +155,7 @@ def keep(lock: BaseLock, hold: Any) -> bool:
 
 
 def held_of(lock: BaseLock) -> Any:
-    """The caller's native lock, or only a token, or None."""
+    """The caller's fast lock, or only a token, or None."""
     local = lock.local
     if local is not lock._rf_own_local:
         return getattr(local, "token", None)
@@ -163,7 +163,7 @@ def held_of(lock: BaseLock) -> Any:
 
 
 def drop(lock: BaseLock, held: Any) -> None:
-    """Forget the native lock or token `held`, after its release or loss."""
+    """Forget the fast lock or token `held`, after its release or loss."""
     local = lock.local
     if local is not lock._rf_own_local:
         if local.token == held:
@@ -179,12 +179,12 @@ def _by_thread(local: Any) -> HeldByThread:
 
 
 def can_act(lock: BaseLock, held: object) -> bool:
-    """Whether `held` is a valid native lock, and `lock` was not renamed or customized since."""
+    """Whether `held` is a valid fast lock, and `lock` was not renamed or customized since."""
     return is_live(held) and is_unchanged(lock)
 
 
 def can_release(lock: BaseLock, held: object) -> bool:
-    """Whether `held` is a valid native lock, with its name and release script unchanged."""
+    """Whether `held` is a valid fast lock, with its name and release script unchanged."""
     if lock._rf_has_own_script:
         return can_act(lock, held)
     return (

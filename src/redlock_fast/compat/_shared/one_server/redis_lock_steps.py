@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._protocol.round.rules import NS_PER_MS
-from redlock_fast.compat._shared.fast_path import native, releases
-from redlock_fast.compat._shared.fast_path.native import acquire, is_adopted
+from redlock_fast.compat._shared.fast_path import main_api, releases
+from redlock_fast.compat._shared.fast_path.main_api import acquire, is_adopted
 from redlock_fast.compat._shared.fast_path.releases import release_now
 from redlock_fast.compat._shared.fast_path.retries import retried
 from redlock_fast.compat._shared.one_server.redis_lock_state import (
@@ -39,13 +39,16 @@ if TYPE_CHECKING:  # a second import runs that module again, but not this one
 
 # A wait that ends this long after its limit shows that the process has stalled.
 _STALL_MS: Final = 500
-# Extensions to a ttl below this use redis-py's script. Unlike a native extension, it succeeds even
+# Extensions to a ttl below this use redis-py's script. Unlike the main API's, it succeeds even
 # if the reply arrives after that ttl.
 _SHORT_MS: Final = 500
 
 
 def call(
-    lock: BaseLock, client: native.Client, verb: Callable[[], object], error: NoQuorum | None = None
+    lock: BaseLock,
+    client: main_api.Client,
+    verb: Callable[[], object],
+    error: NoQuorum | None = None,
 ) -> Steps[Any]:
     """Call `verb` with the user's client's retries. Raise `NoQuorum` as a redis-py error."""
     try:
@@ -67,7 +70,7 @@ def first_wait_ms(lock: BaseLock, wait_ms: float) -> float:
 
 def first_attempt(
     lock: BaseLock,
-    client: native.Client,
+    client: main_api.Client,
     sleep: float | None,
     wait_ms: float,
     first_ms: float,
@@ -79,7 +82,7 @@ def first_attempt(
     there are any, only check for an outage; `acquire_again` then waits behind them.
     """
     tries_before_waiting = first_ms == 0 and wait_ms > 0
-    if tries_before_waiting and native.has_waiters(client, key_of(lock)):
+    if tries_before_waiting and main_api.has_waiters(client, key_of(lock)):
         return run(_raise_in_outage(lock))
     return attempt(lock, client, sleep, first_ms)
 
@@ -89,14 +92,14 @@ def _raise_in_outage(lock: BaseLock) -> Steps[None]:
 
 
 def attempt(lock: BaseLock, client: Any, sleep: float | None, wait_ms: float = 0) -> Any:
-    """Call the native acquire once. Return the native lock or None, or an awaitable of that."""
+    """Call the fast acquire once. Return the fast lock or None, or an awaitable of that."""
     sleep = lock.sleep if sleep is None else sleep
     return acquire(client, key_of(lock), ttl_of(lock), wait_ms, is_renewed(lock), sleep)
 
 
 def recover(
     lock: BaseLock,
-    client: native.Client,
+    client: main_api.Client,
     sleep: float | None,
     wait_ms: float,
     first_ms: float,
@@ -136,14 +139,14 @@ def _is_late_grant(error: NoQuorum) -> bool:
 
 def acquire_again(
     lock: BaseLock,
-    client: native.Client,
+    client: main_api.Client,
     sleep: float | None,
     wait_ms: float,
     first_ms: float,
     began_ns: int,
     error: NoQuorum | None = None,
 ) -> Steps[Any]:
-    """Continue an acquire whose first native call raised `error`, or found the lock taken."""
+    """Continue an acquire whose first attempt raised `error`, or found the lock taken."""
     again = partial(attempt, lock, client, sleep)
     held = None if error is None else (yield from call(lock, client, again, error))
     if held is not None or wait_ms <= first_ms:
@@ -180,7 +183,7 @@ def poll(
 
 
 def do_acquire(lock: BaseLock, token: object) -> Steps[bool]:
-    """Set the key through the user's client. The native client, if any, then adopts the lock."""
+    """Set the key through the user's client. The fast client, if any, then adopts the lock."""
     client = fast_of(lock)
     if not (yield lock._rf_set(token, client)):
         return False
@@ -228,7 +231,7 @@ def release(lock: BaseLock, by_hook: bool, owner: str) -> Steps[None]:
 
 
 def released_at_once(lock: BaseLock) -> bool:
-    """Release an ordinary sync native lock without a generator's overhead.
+    """Release an ordinary sync fast lock without a generator's overhead.
 
     Returns False, having done nothing, if the lock needs the general `release`.
     """
@@ -254,10 +257,10 @@ def _release_by_hook(lock: BaseLock, held: Any) -> Steps[None]:
         drop(lock, held)
         raise
     drop(lock, held)
-    if native.is_open(held):  # the hook has not called our `do_release`
+    if main_api.is_open(held):  # the hook has not called our `do_release`
         # Raised in a finalizer that interrupts a call of the same client. Waiters also poll.
         with suppress(RuntimeError):
-            yield native.announce_release(held)
+            yield main_api.announce_release(held)
 
 
 def do_release(lock: BaseLock, token: object) -> Steps[None]:
@@ -280,10 +283,10 @@ def _delete(lock: BaseLock, held: Any, forgets: bool) -> Steps[None]:
             raise
     elif held is lock._rf_set_directly:
         released = yield lock._rf_script("lua_release", held)
-    elif native.is_local(held) and native.is_released(held):
+    elif main_api.is_local(held) and main_api.is_released(held):
         # Succeed only when repeating an interrupted release; otherwise another caller released it.
         released = held is lock._rf_interrupted
-        if native.may_remain(held):
+        if main_api.may_remain(held):
             released |= bool((yield from _delete_token(lock, held)))
         lock._rf_interrupted = None
     else:
@@ -301,7 +304,7 @@ def _delete_token(lock: BaseLock, held: object) -> Steps[Any]:
         return (yield lock._rf_script("lua_release", token))
     token, may_recur = (
         bytes(lock._rf_encode(token)),
-        not native.is_lock(held) or is_adopted(held),
+        not main_api.is_lock(held) or is_adopted(held),
     )
     try:
         return (yield from releases.release(client, (lock.redis,), key_of(lock), token, may_recur))
@@ -309,19 +312,19 @@ def _delete_token(lock: BaseLock, held: object) -> Steps[Any]:
         raise lock._rf_failure(error) from error
 
 
-def extend_natively(lock: BaseLock, held: Any, ttl_ms: int) -> Steps[bool | None]:
-    """Set the ttl through the native lock. Return None if a script must do it; see `is_live`.
+def extend_fast(lock: BaseLock, held: Any, ttl_ms: int) -> Steps[bool | None]:
+    """Set the ttl through the fast lock. Return None if a script must do it; see `is_live`.
 
     A renewed lock must learn its new ttl, or its renewal would come too late.
     """
     if is_renewed(lock):
-        is_native = native.is_open(held) and is_unchanged(lock)
+        is_fast = main_api.is_open(held) and is_unchanged(lock)
     else:
-        is_native = ttl_ms >= _SHORT_MS and can_act(lock, held)
-    if is_native:
-        if (yield from call(lock, native.client_of(held), partial(held.extend, span(ttl_ms)))):
+        is_fast = ttl_ms >= _SHORT_MS and can_act(lock, held)
+    if is_fast:
+        if (yield from call(lock, main_api.client_of(held), partial(held.extend, span(ttl_ms)))):
             return True
-        if held_of(lock) is not held or not native.has_expired(held):
+        if held_of(lock) is not held or not main_api.has_expired(held):
             return False  # do not extend by token: another holder may have the same token by now
     return None
 
@@ -329,7 +332,7 @@ def extend_natively(lock: BaseLock, held: Any, ttl_ms: int) -> Steps[bool | None
 def do_extend(lock: BaseLock, seconds: float, replace_ttl: bool) -> Steps[Literal[True]]:
     """Add to the ttl of the caller's lock, or replace it."""
     held, ms = held_of(lock), ms_of("additional_time", seconds)
-    extended = (yield from extend_natively(lock, held, ms)) if replace_ttl else None
+    extended = (yield from extend_fast(lock, held, ms)) if replace_ttl else None
     if extended is None:
         extended = yield from _extend_by_script(lock, held, ms, replace_ttl)
     if not extended:
@@ -348,7 +351,7 @@ def _extend_by_script(lock: BaseLock, held: object, ms: int, replace_ttl: bool) 
 def do_reacquire(lock: BaseLock) -> Steps[Literal[True]]:
     """Reset the ttl of the caller's lock to its timeout."""
     held, ms = held_of(lock), ms_of("timeout", lock.timeout or 0)
-    extended = yield from extend_natively(lock, held, ms)
+    extended = yield from extend_fast(lock, held, ms)
     if extended is None:
         extended = yield lock._rf_script("lua_reacquire", held_token(held), ms)
     if not extended:

@@ -56,7 +56,7 @@ class Direct:
 
     Args:
         servers: the user's clients.
-        reason: why the native client is not used, for the log.
+        reason: why the fast client is not used, for the log.
         pause: returns the seconds to sleep before a retry.
         assigned: the user's scripts, which replace those of the same name in `_SCRIPTS`.
     """

@@ -18,7 +18,7 @@ from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol.round import rules
 from redlock_fast.compat._shared.current_lock import Taken, is_live, token_of
-from redlock_fast.compat._shared.fast_path import native
+from redlock_fast.compat._shared.fast_path import main_api
 from redlock_fast.compat._shared.fast_path.eligibility import is_client
 from redlock_fast.compat._shared.fast_path.fast import AsyncFast, Fast, FastByLoop
 from redlock_fast.compat._shared.fast_path.pools import independent, shared
@@ -75,7 +75,7 @@ warn_of_mismatch("pottery")
 _ERROR_CHECK_S = 1.0
 
 
-def _make_native(
+def _make_fast(
     clients: list[Any],
     kind: type[Fast | FastByLoop],
     drift: float,
@@ -118,7 +118,7 @@ class BaseLock(DropIn):
     _release_script: ClassVar[Any] = None
 
     _rf_name: ClassVar[str]  # the lock type's name in log messages
-    _rf_native_type: ClassVar[type[Fast | FastByLoop]]
+    _rf_fast_type: ClassVar[type[Fast | FastByLoop]]
     _rf_direct_type: ClassVar[type[Direct]]
 
     def __init__(
@@ -186,18 +186,18 @@ class BaseLock(DropIn):
     def __repr__(self) -> str:
         return f"<{type(self).__qualname__} key={self.key}>"
 
-    # -- choosing between the native client and the user's ---------------------------------------
+    # -- choosing between the fast client and the user's ---------------------------------------
 
     def _rf_route(self) -> Fast | FastByLoop | str:
         if self._acquired_script or self._extend_script or self._release_script:
             return "a script of the lock is assigned or overridden"
         settings = (
-            self._rf_native_type,
+            self._rf_fast_type,
             self._CLOCK_DRIFT_FACTOR,
             self._RETRY_DELAY,
             assigned(self.master_timeout),
         )
-        return shared(self.masters, _make_native, settings, self._rf_native_type is Fast)
+        return shared(self.masters, _make_fast, settings, self._rf_fast_type is Fast)
 
     @property
     def _rf_client(self) -> Fast | AsyncFast | Direct:
@@ -253,7 +253,7 @@ class BaseLock(DropIn):
                 hold = yield client.acquire(key, ttl, wait=wait)
             else:
                 try:
-                    hold = yield native.acquire(client, key, ttl, wait, False, self._RETRY_DELAY)
+                    hold = yield main_api.acquire(client, key, ttl, wait, False, self._RETRY_DELAY)
                 except NoQuorum as error:
                     # A blocking acquire waits out the outage anyway, so it needs no retries here.
                     if blocking and not self._rf_raises(raising):
@@ -343,7 +343,7 @@ class BaseLock(DropIn):
         try:
             if is_live(hold) and not self._extend_script:
                 extended = yield from self._rf_retried(
-                    native.client_of(hold), hold.extend, self._rf_ttl
+                    main_api.client_of(hold), hold.extend, self._rf_ttl
                 )
             if not extended and token is not None:
                 client, args = self._rf_client, (self.key, token, self._rf_ttl)
@@ -375,10 +375,10 @@ class BaseLock(DropIn):
         if not released:
             raise ReleaseUnlockedLock(self.key, self.masters, redis_errors=[])
         self._rf_taken.replace(hold, getattr(hold, "token", hold))
-        if self._rf_raises(raising) and native.is_lock(hold) and hold.release_pending:
+        if self._rf_raises(raising) and main_api.is_lock(hold) and hold.release_pending:
             states = [
                 Report(row["address"], row["state"], row["cause"], None)
-                for row in native.client_of(hold).stats()["masters"]
+                for row in main_api.client_of(hold).stats()["masters"]
                 if row["state"] != "ready"
             ]
             errors = redis_errors(NoQuorum("", states), exceptions)

@@ -1,5 +1,5 @@
-# Compiled by Cython, with the C types of native.pxd.
-"""The drop-ins' access to the private members of native clients and locks.
+# Compiled by Cython, with the C types of main_api.pxd.
+"""The drop-ins' access to the private members of the main API's clients and locks.
 
 Functions that ask the servers return the result for a sync client, and an awaitable of it for an
 asyncio client. They raise `NoQuorum` as the client's methods do. Tokens are any bytes.
@@ -204,16 +204,16 @@ def session_of(client: Client) -> Session:
     return client._current()
 
 
-# -- native locks --------------------------------------------------------------------------------
+# -- fast locks ----------------------------------------------------------------------------------
 
 
 def is_lock(value: object) -> TypeGuard[Lock]:
-    """Whether this is a native lock, sync or asyncio."""
+    """Whether this is a fast lock, sync or asyncio."""
     return isinstance(value, BaseLock)
 
 
 def is_local(value: object) -> TypeGuard[Lock]:
-    """Whether this is a native lock that this process acquired, and not its parent."""
+    """Whether this is a fast lock that this process acquired, and not its parent."""
     return isinstance(value, BaseLock) and value._hold.process == generation()
 
 
@@ -228,13 +228,13 @@ def token(lock: Lock) -> bytes:
 
 
 def is_open(value: object) -> bool:
-    """Whether this is a native lock of this process that has not ended, whatever its deadline."""
+    """Whether this is a fast lock of this process that has not ended, whatever its deadline."""
     lock = value if isinstance(value, BaseLock) else None
     return lock is not None and lock._is_open()
 
 
 def is_adopted(lock: Lock) -> bool:
-    """Whether the lock's token came from outside the native client."""
+    """Whether the lock's token came from outside the fast client."""
     return not lock._hold.acquire_round.creates
 
 
@@ -249,7 +249,7 @@ def release_round(lock: Lock) -> Any:
 
 
 def has_expired(lock: object) -> bool:
-    """Whether a native lock is lost only because of its deadline, so its key may still exist."""
+    """Whether a fast lock is lost only because of its deadline, so its key may still exist."""
     if not is_local(lock) or lock._hold.release_round is not None:
         return False
     return lock.lost and lock._hold.reason != "foreign"
@@ -261,7 +261,7 @@ def is_released(lock: Lock) -> bool:
 
 
 def may_remain(lock: object) -> bool:
-    """Whether this native lock was released, but has no delete that is confirmed or under way."""
+    """Whether this fast lock was released, but has no delete that is confirmed or under way."""
     if not is_local(lock) or not is_released(lock):
         return False
     round = release_round(lock)
