@@ -1,5 +1,6 @@
 """The command line on a Sentinel set and on a Cluster."""
 
+import re
 import subprocess
 
 import pytest
@@ -17,6 +18,10 @@ GOOD = ["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "256mb"
 
 def findings(cli, url, settings=""):
     return {f["check"]: f["masters"] for f in cli([url], "doctor", "--json", file=settings)[1]}
+
+
+def is_online(replica):
+    return b"master_link_status:up" in replica.command("INFO", "replication")
 
 
 def test_doctor_finds_misconfigured_and_dead_nodes_of_a_cluster(cli, tmp_path):
@@ -85,6 +90,77 @@ def test_doctor_reports_a_misconfigured_replica_and_its_remedies_make_failover_w
         assert found() == {}
         servers.failover(*["res"] * sharded)
         eventually(lambda: cli([url], "masters")[0] == 0)
+
+
+@pytest.mark.parametrize("sharded", [False, True], ids=["sentinel", "cluster"])
+def test_doctor_warns_of_a_replica_that_has_lost_its_link(cli, sharded):
+    settings = {"args": GOOD, "password": "tulip"}
+    with LocalCluster(1, 1, **settings) if sharded else LocalSentinel(**settings) as servers:
+        primary, replica = servers.nodes
+        assert set(findings(cli, servers.url)) == {"failover"}
+        replica.command("CONFIG", "SET", "masterauth", "")
+        primary.command("CLIENT", "KILL", "TYPE", "replica")
+        eventually(lambda: not is_online(replica))
+        status, found, _ = cli([servers.url], "doctor", "--json", "--ignore", "failover")
+        assert status == 1
+        assert [(f["check"], f["masters"]) for f in found] == [("replica-link", [replica.address])]
+        replica.command("CONFIG", "SET", "masterauth", "tulip")
+        eventually(lambda: is_online(replica), 20)
+        assert set(findings(cli, servers.url)) == {"failover"}
+
+
+def test_doctor_warns_of_a_clusters_replica_that_has_never_had_a_link(cli):
+    args = [*GOOD, "--cluster-require-full-coverage", "no"]
+    with (
+        LocalCluster(1, 0, args=args, password="tulip") as cluster,
+        LocalCluster(1, 0, args=[*args, "--masterauth", "wrong"], password="tulip") as spare,
+    ):
+        (primary,), (replica,) = cluster.nodes, spare.nodes
+        primary_id = primary.command("CLUSTER", "MYID")
+        replica.command("CLUSTER", "RESET", "HARD")
+        bus = re.search(rb"@(\d+)", primary.command("CLUSTER", "NODES"))[1]
+        replica.command("CLUSTER", "MEET", "127.0.0.1", primary.port, bus)
+        eventually(lambda: primary_id in replica.command("CLUSTER", "NODES"), 20)
+        replica.command("CLUSTER", "REPLICATE", primary_id)
+        eventually(lambda: b"slave " + primary_id in primary.command("CLUSTER", "NODES"), 20)
+        assert findings(cli, cluster.url) == {"replica-link": [replica.address]}
+        replica.command("CONFIG", "SET", "masterauth", "tulip")
+        eventually(lambda: is_online(replica), 20)
+        # CLUSTER SLOTS lists a replica only after it has heard that this has data.
+        primary.command("SET", "witness", 1)
+        eventually(lambda: len(primary.command("CLUSTER", "SLOTS")[0]) == 4, 20)
+        assert set(findings(cli, cluster.url)) == {"failover"}
+
+
+@pytest.mark.parametrize(
+    ("sharded", "settings", "rules"),
+    [
+        (True, "", "+cluster|slots"),
+        (False, "", "+sentinel|master +sentinel|get-master-addr-by-name"),
+        (
+            False,
+            "quarantine = true",
+            "+sentinel|master +sentinel|get-master-addr-by-name +sentinel|myid",
+        ),
+    ],
+)
+def test_doctor_names_the_permissions_of_a_refused_lookup(cli, sharded, settings, rules):
+    with LocalCluster(1, 0) if sharded else LocalSentinel() as servers:
+        if sharded:
+            seeds, url = servers.nodes, servers.url.replace("//", "//app:tulip@")
+        else:
+            login = "sentinel_username=app&sentinel_password=tulip"
+            seeds, url = servers.sentinels, f"{servers.url}?{login}"
+        for seed in seeds:
+            denied = "-cluster" if sharded else "-sentinel"
+            seed.command("ACL", "SETUSER", "app", "on", ">tulip", "~*", "&*", "+@all", denied)
+        status, (finding,), _ = cli([url], "doctor", "--json", "--ignore=failover", file=settings)
+        assert (status, finding["check"]) == (69, "no-locks")
+        _, command = finding["remedy"].splitlines()
+        assert command == f"ACL SETUSER app {rules}"
+        for seed in seeds:
+            seed.command(*command.split())
+        assert "no-locks" not in findings(cli, url, settings)
 
 
 def test_doctor_suggests_quarantine_only_if_the_sentinel_set_meets_its_requirements(cli):

@@ -24,7 +24,7 @@ from redlock_fast._cli.discovery import Server, primaries
 from redlock_fast._cli.error_texts import cause_of
 from redlock_fast._cli.queries import ask, each
 from redlock_fast._cli.redis_client import Client, disconnecting
-from redlock_fast._cli.replicas import replicas_of
+from redlock_fast._cli.replicas import replicas_of, suspects_in
 from redlock_fast._cli.sentinel_permissions import denied_by_sentinels
 from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_masters
 from redlock_fast._io.lookups.endpoints import LookupFailed
@@ -57,6 +57,7 @@ _ROUND_TRIPS = 5
 _CLUSTER_COMMANDS = (
     ("cluster|slots", "CLUSTER", "SLOTS"),
     ("cluster|info", "CLUSTER", "INFO"),
+    ("cluster|nodes", "CLUSTER", "NODES"),
     ("asking", "ASKING"),
 )
 _CONFIG = (
@@ -156,7 +157,8 @@ def _ask_with_replicas(
     refused = refusal({**settings, "masters": [spec]}, key)
     examine = partial(_examine, spec, configured, prefix, key)
     primary = examine(server.options)
-    replicas = replicas_of(configured, server.options)
+    suspects = suspects_in(primary.answers.get("cluster|nodes", ""), primary.info)
+    replicas = replicas_of(configured, server.options, suspects)
     primary = replace(
         primary,
         refusal=refused,

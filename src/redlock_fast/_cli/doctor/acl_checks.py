@@ -96,6 +96,18 @@ def _grant(probes: Collection[str], case: Case) -> str:
     return command
 
 
+def grant_lookups(case: Case) -> str:
+    """Return the remedy if an ACL has kept the client from finding the primaries, or else ""."""
+    group, cause = case.master.configured, case.master.refusal and case.master.refusal.cause
+    if "CLUSTER was refused (NOPERM" in str(cause):
+        return f"on each node, run\n{_set_user(group.username, ['+cluster|slots'])}"
+    if "SENTINEL was refused (NOPERM" in str(cause):
+        rules = ["+sentinel|master", "+sentinel|get-master-addr-by-name"]
+        rules += ["+sentinel|myid"] if case.settings["quarantine"] else []
+        return f"on each Sentinel, run\n{_set_user(group.seeds[0].username, rules)}"
+    return ""
+
+
 def allows_quarantine(case: Case) -> bool:
     """Whether every server lets the user run the commands that a quarantine needs."""
     return all(name in master.answers for master in case.masters for name in _QUARANTINE)

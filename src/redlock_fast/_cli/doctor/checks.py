@@ -12,7 +12,13 @@ import ssl
 from functools import partial
 from statistics import median_low
 
-from redlock_fast._cli.doctor.acl_checks import allows_quarantine, permissions, renamed_commands
+from redlock_fast._cli.doctor import replica_checks  # noqa: F401 - it registers its checks
+from redlock_fast._cli.doctor.acl_checks import (
+    allows_quarantine,
+    grant_lookups,
+    permissions,
+    renamed_commands,
+)
 from redlock_fast._cli.doctor.aof_checks import DISABLE_DEFAULT_USER
 from redlock_fast._cli.doctor.registry import (
     CHECKS,
@@ -571,11 +577,16 @@ def _one_server(case: Case) -> str:
 # -- other failures --------------------------------------------------------------------------------
 
 
+_START_IT = (
+    "start it, or correct its URL, user, password or certificate; a database other than 0 needs "
+    "+select; the manual has all outcomes, under Errors"
+)
+
+
 @register(
     DANGER,
     "A lock was tried, and this server has not granted it.",
-    "start it, or correct its URL, user, password or certificate; a database other than 0 needs "
-    "+select; the manual has all outcomes, under Errors",
+    lambda case: grant_lookups(case) or _START_IT,
     "A server that starts without its keys can grant held locks again.",
     replicas=False,
 )
@@ -585,17 +596,6 @@ def _no_locks(case: Case) -> str:
     if refusal is None or any(detect(case) for detect in causes):
         return ""
     return f"{refusal.outcome}: {refusal.cause}" if refusal.cause else refusal.outcome
-
-
-@register(
-    WARNING,
-    "If it is promoted, this client may get no locks. Its settings were not checked.",
-    "give it the primary's users, passwords and TLS settings, and let clients reach it",
-    "Clients can then read the replica's data, as they can the primary's.",
-)
-def _replica_access(case: Case) -> str:
-    refusal = case.master.refusal
-    return f"cannot log in to a replica: {refusal.cause}" if refusal and case.master.primary else ""
 
 
 def _share(used: object, most: object, name: str) -> str:

@@ -1,0 +1,29 @@
+"""`doctor`'s checks that a replica of a Sentinel set or a Cluster is ready to be promoted."""
+
+from __future__ import annotations
+
+from redlock_fast._cli.doctor.registry import WARNING, Case, register
+
+
+@register(
+    WARNING,
+    "If it is promoted, this client may get no locks. Its settings were not checked.",
+    "give it the primary's users, passwords and TLS settings, and let clients reach it",
+    "Clients can then read the replica's data, as they can the primary's.",
+)
+def _replica_access(case: Case) -> str:
+    refusal = case.master.refusal
+    return f"cannot log in to a replica: {refusal.cause}" if refusal and case.master.primary else ""
+
+
+@register(
+    WARNING,
+    "It receives no locks. If it is promoted, it grants the held ones again.",
+    "wait if it has just started; otherwise read its log, and give every server, the primary too, "
+    "masteruser and masterauth, and for TLS also tls-replication and tls-ca-cert-file",
+    "The primary forks to send its data, and each configuration file then holds a password.",
+    page="Sentinel and Cluster",
+)
+def _replica_link(case: Case) -> str:
+    is_down = case.master.primary and case.info.get("master_link_status") == "down"
+    return "a replica has no link to its primary" if is_down else ""
