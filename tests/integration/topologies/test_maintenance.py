@@ -5,6 +5,7 @@ import os
 import re
 import socket
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 import redis
 from support.command_line import PROGRAM
+from support.deployment import blocks
 from support.facades import Tasks, Threads
 from support.helpers import HOUR, Stopwatch, all_have, eventually, values_of
 
@@ -56,12 +58,12 @@ class Fleet:
     @contextmanager
     def leaders(self):
         """Hold renewed locks in otherwise idle clients. Yields the token of each name."""
-        blocks = []
+        entered = []
         for api in self.apis * 2:
-            blocks.append(api.block(api.client(self.urls).lock(next(self.names), self.ttl)))
+            entered.append(api.block(api.client(self.urls).lock(next(self.names), self.ttl)))
             time.sleep(self.ttl / 1000 / 12)  # spread them over one period of renewal
-        yield {block.lock.resource: block.lock.token.encode() for block in blocks}
-        for block in blocks:
+        yield {block.lock.resource: block.lock.token.encode() for block in entered}
+        for block in entered:
             block.leave()
 
     @contextmanager
@@ -222,13 +224,11 @@ def replication_of(server):
 
 
 def wait_for_the_replica(primary):
-    """Step 3 of the page."""
     offset = replication_of(primary)["master_repl_offset"]
     eventually(lambda: replication_of(primary)["slave0"]["offset"] >= offset)
 
 
 def end_the_pause(old, new):
-    """Step 6 of the page."""
     old.command("REPLICAOF", "127.0.0.1", new.port)
     old.command("CLIENT", "KILL", "TYPE", "normal")
     old.command("CLIENT", "UNPAUSE")
@@ -266,7 +266,7 @@ def test_a_sentinel_failover_with_paused_writes_keeps_one_holder(restart_limit):
 
 
 @pytest.mark.extra
-@pytest.mark.parametrize("follows_page", [True, False], ids=["as documented", "without step 3"])
+@pytest.mark.parametrize("follows_page", [True, False], ids=["as documented", "without waiting"])
 def test_a_failover_to_a_replica_that_is_behind_keeps_one_holder_only_after_waiting_for_it(
     make_proxy, follows_page
 ):
@@ -298,3 +298,94 @@ def test_a_failover_to_a_replica_that_is_behind_keeps_one_holder_only_after_wait
         assert lock.held
         assert bool(second) is not follows_page
         assert new.command("GET", "job") == (second or lock).token.encode()
+
+
+@contextmanager
+def failover_script(group, replicas=1):
+    """Start the page's script, with its constants adapted to servers without TLS and passwords."""
+    text = blocks("maintenance", "A planned Sentinel failover")[0].text
+    constants = {
+        "SERVICE": group.service,
+        "SENTINELS": [("127.0.0.1", port) for port in group.sentinels.ports],
+        "REPLICAS": replicas,
+        "LOGIN": {},
+        "TLS": {},
+    }
+    for name, value in constants.items():
+        text, count = re.subn(f"(?m)^{name} = .*", f"{name} = {value!r}", text)
+        assert count == 1
+    command = [sys.executable, "-c", text]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as script:
+        try:
+            yield script
+        finally:
+            script.kill()
+
+
+def is_paused(server):
+    with redis.Redis(port=server.port, socket_timeout=2, retry=None) as connection:
+        with suppress(redis.TimeoutError):
+            return not connection.set("witness", 1)
+        return True
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("missing replica", "not begun: expected 2 replicas"),
+        ("no link", "not begun: expected 1 replicas"),
+        ("hung Sentinel", "not begun: a Sentinel does not reply"),
+        ("behind", "no failover: a replica is behind"),
+        ("refused", "no failover: NOGOODSLAVE"),
+    ],
+)
+def test_the_failover_script_gives_up_and_leaves_the_primary_writable(make_proxy, fault, message):
+    with LocalSentinel() as group:
+        old, new = group.nodes
+        if fault == "refused":
+            new.command("CONFIG", "SET", "replica-priority", 0)
+            question = "SENTINEL", "REPLICAS", group.service
+
+            def knows_it():
+                (row,) = group.sentinels[0].command(*question)
+                return row[row.index(b"slave-priority") + 1] == b"0"
+
+            eventually(knows_it, 20)
+        use_default_periods(group)
+        if fault == "no link":
+            new.command("CONFIG", "SET", "masterauth", "wrong")
+            old.command("CLIENT", "KILL", "TYPE", "replica")
+            eventually(lambda: replication_of(new)["master_link_status"] == "down")
+        elif fault == "hung Sentinel":
+            group.sentinels[0].pause()
+        elif fault == "behind":
+            link = make_proxy(old)
+            new.command("REPLICAOF", "127.0.0.1", link.port)
+            old.command("SET", "witness", 1)
+            eventually(lambda: new.command("EXISTS", "witness"), 15)
+            link.down.delay_ms = HOUR
+            old.command("SET", "job", 1)
+        with failover_script(group, 2 if fault == "missing replica" else 1) as script:
+            assert script.communicate(timeout=30)[1].startswith(message)
+        assert script.returncode == 1
+        assert not is_paused(old)
+        assert replication_of(new)["role"] == "slave"
+
+
+@pytest.mark.slow
+def test_the_failover_script_keeps_writes_paused_until_a_slow_failover_ends():
+    with LocalSentinel() as group:
+        use_default_periods(group)
+        for sentinel in group.sentinels:  # or they would begin a failover of their own
+            sentinel.command("SENTINEL", "SET", group.service, "down-after-milliseconds", HOUR)
+        old, new = group.nodes
+        new.command("ACL", "SETUSER", "default", "-slaveof")  # so no Sentinel can promote it
+        with failover_script(group) as script:
+            assert script.stderr.readline().startswith("writes are still paused")
+            time.sleep(12)  # the first pause has run out
+            assert is_paused(old)
+            new.command("REPLICAOF", "NO", "ONE")
+            assert script.wait(30) == 0
+        assert group.primary is new
+        assert replication_of(old)["master_port"] == new.port
