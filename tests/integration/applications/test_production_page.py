@@ -3,8 +3,10 @@
 A single server that was built without TLS gets a plain port, behind a proxy with its certificate.
 """
 
+import os
 import re
 import signal
+import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.certs import Identity
+from support.command_line import PROGRAM
 from support.deployment import (
     NAMES,
     PAGES,
@@ -26,16 +29,19 @@ from support.deployment import (
     section,
     several_machines,
 )
+from support.dropins import SEVERAL, SINGLE, Pottery, PythonRedisLock, scene_of
 from support.helpers import HOUR, eventually, is_renewed
 from support.redis_7_0 import chosen_or_redis_7_0
 from support.stuck_page import KILL, LIST, RELEASE, STATUS, write_redis_cli
 from support.tls_front import TlsFront
 
 from redlock_fast import Redlock
+from redlock_fast.compat import path_of
 
 pytestmark = [pytest.mark.extra, pytest.mark.linux("a download of Redis 7.0")]
 
 PAGE = (PAGES / "production.md").read_text()
+(RULES,) = re.findall(r"(?m)^user locks (.*)", PAGE)
 
 
 @pytest.fixture
@@ -157,6 +163,62 @@ def test_three_servers_keep_their_locks_through_a_rolling_restart_and_crashes(
 
 def test_the_applications_user_has_exactly_the_rules_of_the_page_on_permissions():
     listed = re.findall(r"(?m)^ACL SETUSER locks (.*)", (PAGES / "permissions.md").read_text())
-    (rules,) = re.findall(r"(?m)^user locks (.*)", PAGE)
     expected = set(" ".join(listed).split()) - {"reset", ">change-me"}
-    assert set(rules.split()) - {">locks-password"} == expected
+    assert set(RULES.split()) - {">locks-password"} == expected
+
+
+def test_doctor_passes_a_hosted_server_if_it_ignores_the_listed_checks(make_local_masters):
+    def doctor(*options):
+        url = primary.url.replace("//", "//locks:locks-password@")
+        command = [*PROGRAM, "doctor", "--prefix", "lock:", *options]
+        env = os.environ | {"REDLOCK_MASTERS": url}
+        done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+        return done.returncode, checks_in(done.stdout) - {"one-server", "not-checked"}
+
+    args = ["--rename-command", "config", "", "--maxmemory", "256mb"]
+    primary, replica = make_local_masters(2, args=args)
+    replica.command("REPLICAOF", "127.0.0.1", primary.port)
+    eventually(lambda: b"connected_slaves:1" in primary.command("INFO", "replication"), 20)
+    primary.command("ACL", "SETUSER", "locks", *RULES.split())
+    assert doctor() == (1, {"persistence", "replicas"})
+    cells = re.findall(r"(?m)^\| (`.*?) \|", section("production", "A hosted server"))
+    assert doctor("--ignore", ",".join(re.findall("`(.*?)`", " ".join(cells)))) == (0, set())
+
+
+class Customized:
+    """Like a tracer's patch, this makes a drop-in send its commands through the client."""
+
+    def execute_command(self, *words, **options):
+        return super().execute_command(*words, **options)
+
+
+@pytest.mark.versions
+@pytest.mark.parametrize("mixins", [(), (Customized,)], ids=["fast path", "through the client"])
+@pytest.mark.parametrize("kind", SINGLE + SEVERAL)
+def test_the_applications_user_works_for_each_drop_in(make_local_masters, kind, mixins):
+    (master,) = make_local_masters(1)
+    rules = RULES
+    more = dict(re.findall(r"(?m)^\| (\S+) \| `(.*)` \|", section("permissions", "Drop-ins")))
+    if issubclass(kind, (Pottery, PythonRedisLock)):
+        rules += " " + more[kind.drop_in.replace("_", "-")]
+    else:
+        rules = rules.replace("lock:*", f"{kind.key}*")  # as if the name began with "lock:"
+    master.command("ACL", "SETUSER", "locks", *rules.split())
+    with scene_of(kind) as scene:
+        client = scene.client(master, *mixins, username="locks", password="locks-password")
+        holder, rival = (scene.subject(client) for _ in range(2))
+        assert path_of(holder.lock).fast is not bool(mixins)
+        master.command("SCRIPT", "FLUSH")
+        assert holder.acquire()
+        assert not rival.acquire()
+        if kind is PythonRedisLock:
+            assert not rival.lock.acquire(timeout=0.05)
+        master.command("EXPIRE", kind.key, 50)
+        if "extend" in kind.verbs:
+            holder.extend()
+            assert master.command("TTL", kind.key) > 50
+        if "locked" in kind.verbs:
+            assert holder.locked()
+        holder.release()
+        eventually(lambda: not master.command("EXISTS", kind.key))
+    assert master.command("ACL", "LOG") == []
