@@ -221,4 +221,6 @@ def test_the_applications_user_works_for_each_drop_in(make_local_masters, kind, 
             assert holder.locked()
         holder.release()
         eventually(lambda: not master.command("EXISTS", kind.key))
-    assert master.command("ACL", "LOG") == []
+    refused = {row[row.index(b"object") + 1] for row in master.command("ACL", "LOG")}
+    # redis-py reports its version, and ignores a refusal. Redis 6.2 logs no subcommand.
+    assert refused <= {b"client|setinfo", b"client"}
