@@ -40,8 +40,10 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 # test_web_services.py and test_recipes.py test these pages, which need extra packages.
 PAGES.remove(ROOT / "docs" / "guides/web.md")
 PAGES.remove(ROOT / "docs" / "guides/recipes.md")
-# test_production_page.py deploys this one.
+# test_production_page.py and test_topologies_page.py deploy these.
 PAGES.remove(ROOT / "docs" / "operations/production.md")
+PAGES.remove(ROOT / "docs" / "operations/topologies.md")
+PAGES.remove(ROOT / "docs" / "operations/maintenance.md")
 NOTE = re.compile(r"|commands|shell|file: \S+")
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 # The examples name their masters as 10.0.0.1 to 10.0.0.5, as 127.0.0.1 with these ports, or as

@@ -48,14 +48,17 @@ def test_each_holder_of_a_lock_ends_as_the_table_says(make_local_masters: MakeLo
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen([sys.executable, "-c", HOLDERS + example], text=True, **pipes) as process:
         assert process.stdout.readline() == "True\n"
-        assert master.command("EXISTS", "lock:import", "thread", "daemon", "acquired") == 4
-        token = master.command("GET", "thread")
+        assert (
+            master.command("EXISTS", "lock:import", "lock:thread", "lock:daemon", "lock:acquired")
+            == 4
+        )
+        token = master.command("GET", "lock:thread")
         process.send_signal(signal.SIGTERM)
         eventually(lambda: not master.command("EXISTS", "lock:import"))
         time.sleep(1.2 * TTL_MS / 1000)
-        assert master.command("GET", "thread") == token
+        assert master.command("GET", "lock:thread") == token
         assert process.communicate() == ("", "")
     assert process.returncode == 128 + signal.SIGTERM
-    assert not master.command("EXISTS", "thread")
-    assert 0 < master.command("PTTL", "daemon") <= 10_000
-    assert 0 < master.command("PTTL", "acquired") <= 10_000
+    assert not master.command("EXISTS", "lock:thread")
+    assert 0 < master.command("PTTL", "lock:daemon") <= 10_000
+    assert 0 < master.command("PTTL", "lock:acquired") <= 10_000

@@ -335,6 +335,7 @@ def is_paused(server):
     [
         ("missing replica", "not begun: expected 2 replicas"),
         ("no link", "not begun: expected 1 replicas"),
+        ("stopped replica", "not begun: expected 1 replicas"),
         ("hung Sentinel", "not begun: a Sentinel does not reply"),
         ("behind", "no failover: a replica is behind"),
         ("refused", "no failover: NOGOODSLAVE"),
@@ -357,6 +358,8 @@ def test_the_failover_script_gives_up_and_leaves_the_primary_writable(make_proxy
             new.command("CONFIG", "SET", "masterauth", "wrong")
             old.command("CLIENT", "KILL", "TYPE", "replica")
             eventually(lambda: replication_of(new)["master_link_status"] == "down")
+        elif fault == "stopped replica":
+            new.kill()
         elif fault == "hung Sentinel":
             group.sentinels[0].pause()
         elif fault == "behind":
@@ -370,7 +373,7 @@ def test_the_failover_script_gives_up_and_leaves_the_primary_writable(make_proxy
             assert script.communicate(timeout=30)[1].startswith(message)
         assert script.returncode == 1
         assert not is_paused(old)
-        assert replication_of(new)["role"] == "slave"
+        assert fault == "stopped replica" or replication_of(new)["role"] == "slave"
 
 
 @pytest.mark.slow
