@@ -69,9 +69,12 @@ for kind in SINGLE + SEVERAL:
 @pytest.mark.parametrize("is_late", [False, True], ids=["patch first", "locks first"])
 @pytest.mark.parametrize("options", [{}, {"thread": False}, {"socket": False}], ids=str)
 def test_green_threads_exclude_each_other_with_each_sync_drop_in(masters, options, is_late):
-    if is_late:  # redis-py 8.2 itself fails if `select` is patched after its import
-        options = options | {"select": False}
-    done = run_script(START + SYNC, str(options), str(is_late), *masters.urls)
+    urls = masters.urls
+    if is_late:
+        # A patch after the import of redis-py breaks the originals too: redis-py 8.2 fails if it
+        # covers `select`, and ThreadPoolExecutor, which asks several servers, deadlocks.
+        options, urls = options | {"select": False}, urls[:1]
+    done = run_script(START + SYNC, str(options), str(is_late), *urls)
     assert done.stdout.split() == ["10"] * 5, done.stderr
     assert done.returncode == 0, done.stderr
     assert all(
