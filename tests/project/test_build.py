@@ -264,6 +264,36 @@ def test_an_in_place_build_removes_only_its_own_former_extensions(tmp_path):
 
 
 @pytest.mark.extra
+def test_an_in_place_build_replaces_only_changed_extensions_and_overwrites_none(tmp_path):
+    clone = Clone(tmp_path).check_out(LATER)
+    clone.build("editable")
+    (changed,), (same,) = (clone.package.rglob(f"{name}.*.so") for name in ("client", "moved"))
+    content = changed.read_bytes()
+    with changed.open("rb") as loaded, same.open("rb") as unchanged:
+        clone.check_out(LATER | {"client.pyx": "x = 2"}).build("editable")
+        assert loaded.read() == content != changed.read_bytes()
+        assert os.path.samestat(os.fstat(unchanged.fileno()), same.stat())
+
+
+@pytest.mark.extra
+def test_a_wheel_for_another_version_of_macos_is_compiled_again(tmp_path):
+    clone = Clone(tmp_path).check_out(LATER)
+    for version in "14.0", "11.0":
+        clone.build("wheel", MACOSX_DEPLOYMENT_TARGET=version)
+        assert "C: compiled" in clone.output
+
+
+@pytest.mark.extra
+def test_a_packager_can_build_once_and_then_skip_the_build(tmp_path):
+    clone = Clone(tmp_path).check_out(LATER)
+    clone.python("setup.py", "build")
+    for words in ["bdist_wheel"], ["install", "--root", "root"]:
+        done = clone.python("setup.py", *words, "--skip-build", REDLOCK_DEBUG="1")
+        assert (done.returncode, "C: compiled" in done.stdout) == (0, False)
+    assert [*tmp_path.glob("root/**/client.*.so")]
+
+
+@pytest.mark.extra
 def test_a_build_counts_only_the_modules_that_it_compiles(small_project):
     first = small_project()
     assert "minutes" in first[0]

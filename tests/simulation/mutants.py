@@ -22,7 +22,7 @@ STEPS = 2_000_000  # the most simulator steps to spend on one bug
 
 
 def python(*args):
-    env = os.environ | {"PYTHONPATH": str(ROOT / "src"), "REDLOCK_DEBUG": "1"}  # builds at -O0
+    env = os.environ | {"PYTHONPATH": str(ROOT / "src")}
     command = [sys.executable, "-B", *args]
     return subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True)
 
