@@ -98,6 +98,16 @@ def test_without_a_prefix_it_is_a_danger_only_if_no_name_is_safe(cli, start, def
         assert "aof-replay" in findings(cli, url, "--prefix", "lock:")
 
 
+def test_the_danger_stays_if_the_default_users_rules_cannot_be_read(cli, start):
+    _, url = start("off +@all")
+    is_affected = "aof-replay" in findings(cli, url)
+    with redis.from_url(url) as admin:
+        admin.execute_command("ACL", "SETUSER", admin.acl_whoami(), "-acl|getuser")
+    found = findings(cli, url)
+    assert found.keys() & {"aof-replay", "aof-prefix"} == {*["aof-replay"] * is_affected}
+    assert not is_affected or "--prefix" in found["aof-replay"]["remedy"]
+
+
 @pytest.mark.parametrize(
     "fixed", [(7, 2, 15), (8, 0, 11), (8, 1, 10), (9, 0, 6), (9, 1, 2)], ids=str
 )

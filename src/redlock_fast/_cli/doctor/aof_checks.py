@@ -49,16 +49,23 @@ def _refusals(case: Case) -> list[str]:
 
 def _needs_prefix(case: Case) -> bool:
     """Whether only the test key's name was refused, while the locks may have permitted names."""
-    refusals, rules = _refusals(case), case.master.answers.get(DEFAULT_USER)
+    refusals, rules = _refusals(case), case.master.answers.get(DEFAULT_USER, "")
     if case.master.prefix or not refusals or not all(map(INACCESSIBLE.search, refusals)):
         return False
-    return rules is None or _WRITABLE_PATTERN.search(str(rules)) is not None
+    return _WRITABLE_PATTERN.search(str(rules)) is not None
+
+
+def _remedy(case: Case) -> str:
+    remedy = f"{DISABLE_DEFAULT_USER}, also in the ACL file\nor install a version with the fix"
+    if not case.master.prefix and DEFAULT_USER not in case.master.answers:
+        remedy += "\nor pass --prefix if the default user may write only the names of your locks"
+    return remedy
 
 
 @register(
     DANGER,
     "A restart drops renewals of held locks, and other clients get them.",
-    f"{DISABLE_DEFAULT_USER}, also in the ACL file\nor install a version with the fix",
+    _remedy,
     "Any client that still logs in as the default user is locked out.",
     page="One server in production",
 )
