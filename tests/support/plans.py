@@ -75,3 +75,18 @@ def release(session, hold, confirm=True):
         session.finish_release(hold, round, session.driver.now(), False)
         raise
     return session.finish_release(hold, round, now, True)
+
+
+def started(plan):
+    """Run a plan up to its first step, and return the plan."""
+    next(plan)
+    return plan
+
+
+def rest_of(plan, world):
+    """Yield the remaining steps of a plan whose last step the test has performed."""
+    try:
+        while True:
+            yield plan.send(world.now)
+    except StopIteration as end:
+        return end.value

@@ -68,3 +68,11 @@ def test_a_lost_delete_blocks_an_acquire_only_with_the_same_key_and_chosen_token
     assert acquire(b"k", b"other")
     world.sleep(60_000 * MS)
     assert acquire(b"k", b"token")
+
+
+def test_a_lock_is_not_adopted_once_a_lost_shorter_extension_could_have_ended_it():
+    world = World(1, patience_ms=1000)
+    first = world.acquire(ttl_ms=2000)
+    lose_command(world, EXTEND, b"k", first.token, 100)
+    world.masters[0].delay_ns = 200 * MS
+    assert world.run(adopt(world.session, Request(30_000), "k", b"k", first.token)) is None

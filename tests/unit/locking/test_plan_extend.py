@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from support.plans import rest_of, started
+from support.renewers import MaintenanceThread
 from support.situations import (
     acquired,
     away,
@@ -16,8 +18,11 @@ from support.world import (
 )
 
 from redlock_fast._locking.hold import HELD, LOST, RELEASED
-from redlock_fast._locking.renewal.extend import extend
+from redlock_fast._locking.plan import Wait
+from redlock_fast._locking.renewal.extend import extend, extend_one
+from redlock_fast._locking.request import Contract
 from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.timeouts import Timeouts
 from redlock_fast._protocol.wire.commands import ACQUIRE, EXTEND
 from redlock_fast.errors import NoQuorum
 
@@ -359,3 +364,70 @@ def test_a_batch_extension_extends_held_locks_and_returns_false_for_the_others()
     ]
     left = {key for master in world.masters for key in master.keys if master.get(key, world.now)}
     assert left == {b"0", b"1"}
+
+
+def test_extend_returns_false_if_its_repeated_round_finds_the_key_gone():
+    world, hold = acquired(1, timeouts=Timeouts.adaptive())
+    round = world.next_round(plan := started(extend_one(world.session, hold, 0)))
+    world.masters[0].stopped = True
+    world.begin(round)
+    world.cut(0)
+    world.engine.finish(round)
+    world.masters[0].stopped = False
+    world.masters[0].keys.clear()
+    assert world.run(rest_of(plan, world)) is False
+
+
+def test_an_extension_sends_its_own_ttl_while_another_waits_behind_it():
+    world, hold = acquired(1)
+    first = started(extend_one(world.session, hold, 5000))
+    second = started(extend_one(world.session, hold, 0))
+    assert world.run(rest_of(first, world))
+    assert world.masters[0].pttl(b"k", world.now) == 5000 * MS
+    second.close()
+
+
+def test_a_renewal_that_overtakes_a_shorter_extension_does_not_restore_the_longer_ttl():
+    world, hold = acquired(1, ttl_ms=3000)
+    keeper = MaintenanceThread(world)
+    keeper.add(hold)
+    round = world.next_round(plan := started(extend_one(world.session, hold, 600)))
+    keeper.work(300)
+    assert keeper.rounds
+    world.run_round(round)
+    assert world.run(rest_of(plan, world))
+    assert hold.deadline_ns < world.masters[0].keys[b"k"][1]
+
+
+def test_a_max_hold_that_is_raised_during_an_extension_applies_to_the_renewals_after_it():
+    world, hold = acquired(1)
+    keeper = MaintenanceThread(world)
+    keeper.add(hold, max_hold_ns=2000 * MS)
+    plan = started(extend_one(world.session, hold, 0))
+    round = world.next_round(plan)
+    keeper.add(hold, max_hold_ns=60_000 * MS)
+    world.run_round(round)
+    assert world.run(rest_of(plan, world))
+    keeper.work(5000)
+    assert (keeper.told, world.values()) == ([], [hold.token])
+
+
+def test_a_shorter_extension_wakes_each_caller_that_waits_for_the_loss():
+    world, hold = acquired(1)
+    waits = [Wait(hold.deadline_ns) for _ in range(3)]
+    for wait in waits:
+        hold.notify_on_end(wait)
+    for _ in range(2):
+        hold.stop_notifying(waits[0])
+    assert world.extend(hold, 100)
+    assert [wait.notified for wait in waits] == [False, True, True]
+    assert world.release(hold)
+    hold.stop_notifying(waits[1])
+
+
+def test_the_loss_of_a_lock_with_shared_keys_leaves_them_to_the_other_users_of_its_token():
+    world, hold = acquired(1)
+    world.settings.contract = Contract(shares_keys=True)
+    world.sleep(hold.deadline_ns - world.now)
+    assert world.extend(hold) is False
+    assert world.values() == [hold.token]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from support.plans import release, rest_of
 from support.situations import (
     RIVAL,
     acquired,
@@ -222,3 +223,11 @@ def test_if_the_acl_forbids_scripts_extend_has_no_quorum_and_release_stays_pendi
     assert "NOPERM" in str(reports_of(world.engine, hold.release_round)[0])
     verbs = {words[0] for master in world.masters for words in master.seen}
     assert verbs <= {b"SET", b"EVAL", b"EVALSHA", b"CLIENT", b"INFO"}  # never an unconditional DEL
+
+
+def test_keys_that_expire_while_their_release_is_under_way_prove_no_loss():
+    world, hold = acquired(1)
+    round = next(plan := release(world.session, hold))
+    world.sleep(1000 * MS)
+    world.run_round(round)
+    assert world.run(rest_of(plan, world)) is True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from support.plans import rest_of
 from support.situations import (
     RIVAL,
     acquired,
@@ -69,6 +70,17 @@ def test_a_drop_ins_adopt_deletes_a_minority_of_keys() -> None:
     assert world.run(adopt(world.session, Request(600_000), b"k", b"k", RIVAL)) is None
     world.settle()
     assert world.values() == [None] * 3
+
+
+def test_a_drop_ins_adopt_that_its_only_master_refuses_sends_no_delete():
+    """Other code may acquire the lock with this token next."""
+    world = World(1)
+    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    round = next(plan := adopt(world.session, Request(1000), b"k", b"k", RIVAL))
+    world.run_round(round)
+    world.plant(0)
+    assert world.run(rest_of(plan, world)) is None
+    assert world.values() == [RIVAL]
 
 
 @pytest.mark.parametrize("n", [1, 3])
