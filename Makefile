@@ -258,13 +258,13 @@ simulate: setup ## simulate clients and servers in virtual time, with faults; ST
 
 # The copy includes the build output, so only the modules with bugs are compiled.
 mutants: COPY = build/mutants
-mutants: setup ## plant bugs, and check that the tests find them; BUGS="'a name'" selects planted ones, SEED=... and COUNT=60 random ones
+mutants: setup ## plant bugs, and check that the tests find them; BUGS="'a name'" selects planted ones, SEED=... and COUNT=60 random ones, CORE=1 all of the safety core
 	rm -rf $(COPY) && mkdir -p $(COPY)/build
 	cp -pR $(filter-out build,$(wildcard *)) .ci .github $(COPY)
 	cp -pR build/cython build/inplace $(COPY)/build
-	$(if $(SEED),,$(IN_COPY) && python tests/simulation/mutants.py $(BUGS))
+	$(if $(SEED)$(CORE),,$(IN_COPY) && python tests/simulation/mutants.py $(BUGS))
 	$(if $(BUGS),,$(IN_COPY) && python tests/simulation/flips.py $(if $(SEED),--seed $(SEED)) \
-	    $(if $(COUNT),--count $(COUNT)))
+	    $(if $(COUNT),--count $(COUNT)) $(if $(CORE),--core '$(CURDIR)/build/detected.jsonl'))
 
 fuzz: $(call has,test fuzz) ## fuzz the parsers of replies and settings, for TIME=60 seconds
 	@$(PY) -c 'import sys; sys.exit(sys.version_info >= (3, 14) and "fuzz needs CPython 3.13 or earlier")'

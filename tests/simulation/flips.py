@@ -1,53 +1,65 @@
-"""Negate comparisons drawn at random, and count how many the quick tests detect: `make mutants`.
+"""Make small changes to the sources, and count how many the quick tests detect: `make mutants`.
 
-A flip turns `<` into `>=`, `==` into `!=`, `is` into `is not`, `in` into `not in`, and the reverse.
-A chain such as `a < b < c` is negated as a whole. A test detects a flip if it fails, hangs or
-crashes when run alone with only that flip, and passes without it.
+`changes` says which changes there are. This draws some at random, or with `--core` takes all of the
+code that decides who holds a lock. Each becomes a *flip*: a change behind a switch. A test detects
+a flip if it fails, hangs or crashes when run alone with only that flip, and passes without it.
+Changes that are listed in harmless.toml are left out.
 
 This edits the sources, so run it in a copy of the tree, as `make mutants` does. All flips go into
 one build, where the environment turns them on. To try a test on flip 17 afterwards, run this in the
-copy: `FLIPS='<17>' PYTHONPATH=src python -m pytest TEST`. The score is a measurement, so survivors
-do not change the exit status.
+copy: `FLIPS='<17>' PYTHONPATH=src python -m pytest TEST`. The score of a draw is a measurement, so
+only a survivor of `--core` gives exit status 1.
 """
 
 import argparse
+import json
+import math
 import os
-import re
 import resource
 import signal
-import subprocess
 import sys
-import tempfile
 import threading
 import time
+import tomllib
+from bisect import bisect
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing
 from pathlib import Path
 from random import randrange
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from simulation import comparisons
+from simulation import changes
+from simulation.forked_runs import Collected
 from simulation.mutants import ROOT, SOURCES, build
 
-# Each flip first runs alone, on the cheap tests that are most likely to detect it.
-NEAREST = {
-    "_locking": ["tests/unit/locking", "tests/simulation/test_simulation.py"],
-    "_protocol": ["tests/unit/protocol"],
-}
-# Those that are left share one run of all quick tests, in this order.
+HARMLESS = tomllib.loads(Path(__file__).with_name("harmless.toml").read_text())
+# A flip of a script needs a new pytest process, so each first runs alone, on these cheap tests.
+SCRIPT_TESTS = "tests/unit/protocol/scripts/test_script_safety.py"
+# These pin a script's text or hash, so they would fail whatever the change does.
+PINS = "tests/unit/protocol/scripts/test_scripts.py"
+# So many changes of the code break nearly every test that these tests take them in small groups.
+FIRST_TESTS = "tests/unit/locking"
+GROUP = 12
+# The flips that are left share one run of the quick tests, in this order. If one of them hides the
+# effect of another, that is reported as a survivor.
 FOLDERS = (
-    "unit",
+    "unit/locking",
+    "unit/protocol",
     "simulation",
+    "unit/api",
+    "unit/config",
     "integration/*/",
     "integration/test_*.py",
     "compat",
     "cli",
     "project",
 )
+# The limits for one test, in seconds. The first tests use no real servers, and never wait.
+FIRST_LIMIT_S = 4
 TEST_LIMIT_S = 20
-HANG_LIMIT_S = 50
-SILENCE_LIMIT_S = 120  # for a hang outside a test, where the suite's own limit does not apply
+HANG_FACTOR = 4  # a test hangs if it takes this many times as long as without a flip, plus 1 s
 MEMORY_LIMIT = 4 << 30  # a flipped loop may allocate forever
 
 NAME = "<{}>".format  # of a flip, in the variable FLIPS
@@ -55,12 +67,18 @@ NAME = "<{}>".format  # of a flip, in the variable FLIPS
 SWITCH_PXD = '''
 cdef extern from *:
     """
+    #include <pthread.h>
     #include <stdlib.h>
     #include <string.h>
     static const char *rl_flips = "";
-    __attribute__((constructor)) static void rl_read_flips(void)
+    static void rl_read_flips(void)
     {
         if (getenv("FLIPS")) rl_flips = strdup(getenv("FLIPS"));
+    }
+    __attribute__((constructor)) static void rl_init_flips(void)
+    {
+        rl_read_flips();
+        pthread_atfork(NULL, NULL, rl_read_flips);
     }
     #define rl_flipped(name) (strstr(rl_flips, name) != NULL)
     """
@@ -74,120 +92,189 @@ if cython.compiled:
 else:
     globals()["rl_flipped"] = lambda name: name.decode() in __import__("os").getenv("FLIPS", "")
 """
+# A script is sent with the text of one choice, so the switches leave no trace in it.
+SWITCH_IN_LOADER = r"""
+def _read(path, read=_read, flips=__import__("os").getenv("FLIPS", "")):
+    choose = lambda switch: switch[2] if switch[1] in flips else switch[3]
+    return re.sub(r"@(<\d+>)(.*?)@(.*?)@", choose, read(path))
+"""
 
 
-def plant(drawn):
-    """Put each comparison behind a switch, which is named after its place in `drawn`."""
+def plant(chosen):
+    """Put each change behind a switch, which is named after its place in `chosen`."""
     (SOURCES.parent / "flip_switch.pxd").write_text(SWITCH_PXD)
-    for file in {each.file for each in drawn}:
+    for file in {each.file for each in chosen}:
         path = SOURCES / file
         switch, cimport = 'rl_flipped(b"{}")', "from flip_switch cimport rl_flipped\n"
-        if path.suffix == ".py" and path.with_suffix(".pxd").exists():
+        if path.suffix == ".lua":
+            switch, cimport = "{}", ""
+        elif path.suffix == ".py" and path.with_suffix(".pxd").exists():
             cimport = IMPORT_IN_PY
         elif path.suffix == ".py":
             switch, cimport = '("{}" in __import__("os").getenv("FLIPS", ""))', ""
         switches = {
-            each: switch.format(NAME(n)) for n, each in enumerate(drawn) if each.file == file
+            each: switch.format(NAME(n)) for n, each in enumerate(chosen) if each.file == file
         }
-        path.write_text(comparisons.with_switches(path.read_text(), switches) + cimport)
+        path.write_text(changes.with_switches(path.read_text(), switches) + cimport)
+    with (SOURCES / "_protocol/scripts/loader.py").open("a") as loader:
+        loader.write(SWITCH_IN_LOADER)
+
+
+class Folder:
+    """The quick tests of one path, which can be run with any flips."""
+
+    def __init__(self, path, chosen):
+        self.path = path
+        self.chosen = chosen
+        self.limit_s = FIRST_LIMIT_S if path == FIRST_TESTS else TEST_LIMIT_S
+        self.unchanged = self._collect([])
+        self.scripts, self.changed = [], None
+        self.tests = self.unchanged.tests
+        if not self.tests:
+            print(f"ignored, because no quick test was collected: {path}", flush=True)
+
+    def _collect(self, scripts):
+        env = os.environ | {"PYTHONPATH": str(ROOT / "src")} | variables(scripts)
+        return Collected([f"--deselect={PINS}", self.path], cwd=ROOT, env=env)
+
+    def _process_for(self, flips):
+        """Scripts are read at import, so their flips need a process of their own."""
+        scripts = [flip for flip in flips if self.chosen[flip].file.endswith(".lua")]
+        if scripts and scripts != self.scripts:
+            if self.changed:
+                self.changed.close()
+            self.scripts, self.changed = scripts, self._collect(scripts)
+        return self.changed if scripts else self.unchanged
+
+    def failure(self, tests, flips, limit_s=None):
+        """Run `tests` up to the first failure. Returns its reason or "", and the tests begun."""
+        process = self._process_for(flips)
+        if not process.tests:
+            return "cannot be collected", tests[:1]
+        return process.run(tests, variables(flips), limit_s or self.limit_s)
+
+    def close(self):
+        for process in filter(None, [self.unchanged, self.changed]):
+            process.close()
+
+
+def variables(flips):
+    return {"FLIPS": "".join(map(NAME, flips))}
 
 
 class Search:
-    """Runs tests with flips turned on, and records which of them are detected."""
+    """Runs tests with flips turned on, and records which of them are detected.
 
-    def __init__(self, drawn):
-        self.drawn = drawn
-        self.detected = set()
+    Attributes:
+        detected: the test that has detected a flip, by flip.
+        journal: a file that keeps those, so that an interrupted run can go on.
+        seconds: how long a test takes without any flip, by test; None if it fails.
+    """
+
+    def __init__(self, chosen, journal):
+        self.chosen = chosen
+        self.journal = journal
+        rows = map(json.loads, journal.read_text().splitlines()) if journal.exists() else ()
+        known = {(file, what): test for file, what, test in rows}
+        keys = enumerate((each.file, each.what) for each in chosen)
+        self.detected = {flip: known[key] for flip, key in keys if key in known}
+        self.seconds = {}
         self.interrupted = threading.Event()
 
     def describe(self, flip):
-        comparison = self.drawn[flip]
-        return f"{NAME(flip)} {comparison.file}:{comparison.line} `{comparison.text}`"
+        change = self.chosen[flip]
+        return f"{NAME(flip)} {change.file}:{change.line} `{change.what}`"
 
-    def wait(self, process, begun):
-        """Wait until pytest exits or stops making progress, and kill what is left of it."""
-        started = time.time()
-        while process.poll() is None and not self.interrupted.wait(0.2):
-            if time.time() > max(started, os.path.getmtime(begun)) + SILENCE_LIMIT_S:
-                break
-        # Once pytest and its forks are gone, the reapers of `LocalMasters` end the servers.
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-        if self.interrupted.is_set():
-            raise KeyboardInterrupt
+    def blame(self, folder, test, flips):
+        """Return one of `flips` without which `test` would pass, or None if it fails anyway.
 
-    def failure(self, tests, flips, begun=(), limit_s=TEST_LIMIT_S):
-        """Run `tests`, but not those in `begun`, up to the first failure.
-
-        Returns the reason of the failure or "", and the tests that this run began.
+        If that flip also fails the test on its own, it is recorded as detected.
         """
-        env = os.environ | {"PYTHONPATH": str(ROOT / "src"), "FLIPS": "".join(map(NAME, flips))}
-        with tempfile.TemporaryDirectory() as folder, Path(folder, "output").open("wb") as output:
-            file = Path(folder, "begun")
-            file.write_text("".join(f"{test}\n" for test in begun))
-            command = [sys.executable, "-m", "pytest", "-qx", "--tb=line", f"--limit={limit_s}"]
-            command += ["-psimulation.resume", f"--begun={file}", *tests]
-            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": subprocess.DEVNULL}
-            process = subprocess.Popen(
-                command, cwd=ROOT, env=env, start_new_session=True, **streams
-            )
-            self.wait(process, file)
-            new = file.read_text().splitlines()[len(begun) :]
-            errors = re.findall(r"(?m)^E +(.{1,80})", Path(output.name).read_text(errors="replace"))
-        if process.returncode in (0, 5):  # 5: no test was left to run
-            return "", new
-        return errors[0] if errors else f"exit status {process.returncode}", new
 
-    def blame(self, tests, flips):
-        """Find one of `flips` that fails `tests` on its own, and return whether there is one."""
-        while len(flips) > 1:
-            flips = flips[::2] if self.failure(tests, flips[::2])[0] else flips[1::2]
-        # The flip gets more time than the run without it, so that a slow test is not a hang.
-        reason, _ = self.failure(tests, flips, limit_s=HANG_LIMIT_S)
-        if not reason or self.failure(tests, [])[0]:
-            print(f"ignored, because no single flip explains its failure: {tests[0]}", flush=True)
-            return False
-        self.detected.add(flips[0])
-        print(f"{self.describe(flips[0])}: {tests[0]} ({reason})", flush=True)
-        return True
+        def fails(count):
+            return bool(folder.failure([test], flips[:count], limit_s)[0])
 
-    def run(self, tests, flips):
+        if test not in self.seconds:
+            began = time.monotonic()
+            is_sound = not folder.failure([test], [])[0]
+            self.seconds[test] = time.monotonic() - began if is_sound else None
+        if self.seconds[test] is None:
+            print(f"ignored, because it fails without a flip: {test}", flush=True)
+            return None
+        limit_s = 1 + HANG_FACTOR * self.seconds[test]
+        # The shortest start of the list that fails the test ends with such a flip.
+        flip = flips[bisect(range(1, len(flips)), False, key=fails)]
+        if reason := folder.failure([test], [flip], 3 * limit_s)[0]:  # ample, for a busy machine
+            self.detected[flip] = test
+            with self.journal.open("a") as file:
+                print(json.dumps([self.chosen[flip].file, self.chosen[flip].what, test]), file=file)
+            print(f"{self.describe(flip)}: {test} ({reason})", flush=True)
+        return flip
+
+    def run(self, folder, tests, flips):
         """Run `tests` until they have detected all `flips`, or none of them is left."""
-        done = []
-        while left := [flip for flip in flips if flip not in self.detected]:
-            reason, begun = self.failure(tests, left, done)
-            if not reason:
-                return
-            # If an import fails, no test begins.
-            if self.blame(begun[-1:] or tests, left):
-                done += begun[:-1]  # the last one may detect another flip too
-            elif begun:
-                done += begun
-            else:
-                sys.exit(f"{' '.join(tests)} cannot be run: {reason}")
+        blamed = {}  # with the tests that were left
+        while tests and (left := sorted({*flips} - self.detected.keys() - blamed.keys())):
+            if self.interrupted.is_set():
+                raise KeyboardInterrupt
+            reason, begun = folder.failure(tests, left)
+            if not reason or not begun:
+                break
+            flip = self.blame(folder, begun[-1], left)
+            if flip is None or len(left) == 1:
+                tests = tests[len(begun) :]
+            else:  # the test may detect another flip too
+                tests = blamed[flip] = tests[len(begun) - 1 :]
+        # These failed a test only along with others, as two checks do that stand in for each other.
+        if later := [flip for flip in blamed if flip not in self.detected]:
+            self.run(folder, blamed[later[0]], later)
+
+    def run_in_groups(self, path, flips, size):
+        """Run the tests of `path` with `size` of the undetected flips at a time."""
+        flips = [flip for flip in flips if flip not in self.detected]
+        if not flips:
+            return
+        groups = math.ceil(len(flips) / size)
+        with closing(Folder(path, self.chosen)) as folder:
+            for first in range(groups):
+                # A test that has detected one flip is likely to detect the next.
+                proven = Counter([*self.detected.values()])
+                tests = [test for test in folder.tests if self.seconds.get(test, 0) is not None]
+                tests.sort(key=proven.__getitem__, reverse=True)
+                # Neighbours are kept apart, because they often hide each other's effect.
+                self.run(folder, tests, flips[first::groups])
 
     def run_all(self, jobs, processes):
-        """Call `run` with the arguments of each job."""
+        """Call `run_in_groups` with the arguments in each job."""
         with ThreadPoolExecutor(processes) as pool:
             try:
-                list(pool.map(lambda job: self.run(*job), jobs))
+                list(pool.map(lambda job: self.run_in_groups(*job), jobs))
             except BaseException:
                 self.interrupted.set()
                 raise
 
 
-def measure(drawn, processes):
-    """Test the flips of the current build, and print the survivors and the score."""
-    search, flips = Search(drawn), range(len(drawn))
-    nearest = [NEAREST[each.file.partition("/")[0]] for each in drawn]
-    search.run_all([(nearest[flip], [flip]) for flip in flips], processes)
-    print(f"the nearest tests detect {len(search.detected)} of {len(drawn)}", flush=True)
-    paths = [path for pattern in FOLDERS for path in sorted((ROOT / "tests").glob(pattern))]
-    search.run_all([([str(path.relative_to(ROOT))], flips) for path in paths], processes)
-    for flip in sorted(set(flips) - search.detected):
+def measure(chosen, journal, processes):
+    """Test the flips of the current build. Print the survivors and the score, and return those."""
+    search = Search(chosen, journal)
+    if search.detected:
+        print(f"{len(search.detected)} are already detected, says {journal}", flush=True)
+    flips = [n for n, each in enumerate(chosen) if each.what not in HARMLESS.get(each.file, ())]
+    scripts = [flip for flip in flips if chosen[flip].file.endswith(".lua")]
+    code = [flip for flip in flips if flip not in scripts]
+    found = [path for pattern in FOLDERS for path in sorted((ROOT / "tests").glob(pattern))]
+    paths = [str(path.relative_to(ROOT)) for path in found if path.name != "__pycache__"]
+    search.run_all([(SCRIPT_TESTS, scripts, 1), (FIRST_TESTS, code, GROUP)], processes)
+    for each in code, scripts:
+        search.run_all([(path, each, len(each)) for path in paths], processes)
+    survivors = [flip for flip in flips if flip not in search.detected]
+    for flip in survivors:
         print(f"{search.describe(flip)}: SURVIVES")
-    print(f"the quick tests detect {len(search.detected)} of {len(drawn)}")
+    print(
+        f"of {len(chosen)}, the quick tests detect {len(flips) - len(survivors)}, "
+        f"{len(chosen) - len(flips)} are listed as harmless, and {len(survivors)} survive"
+    )
+    return survivors
 
 
 def main():
@@ -197,17 +284,31 @@ def main():
     parser.add_argument("--seed", type=int, default=randrange(10**9))
     parser.add_argument("--count", type=int, default=60)
     parser.add_argument("--processes", type=int, default=2)
+    parser.add_argument(
+        "--core",
+        type=Path,
+        metavar="JOURNAL",
+        help="take the whole core, and skip what this file has as detected; it is deleted once "
+        "no survivor is left",
+    )
     args = parser.parse_args()
-    found = comparisons.find_all(SOURCES)
-    drawn = comparisons.draw(found, args.seed, args.count)
-    print(f"seed {args.seed}: {len(drawn)} of {len(found):,} comparisons", flush=True)
-    plant(drawn)
+    found = changes.find_all(SOURCES)
+    if args.core:
+        chosen, title = list(filter(changes.is_core, found)), "the core"
+    else:
+        chosen, title = changes.draw(found, args.seed, args.count), f"seed {args.seed}"
+    print(f"{title}: {len(chosen)} of {len(found):,} changes", flush=True)
+    plant(chosen)
     build()
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_LIMIT, MEMORY_LIMIT))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    measure(drawn, args.processes)
+    journal = args.core or ROOT / "detected.jsonl"
+    if measure(chosen, journal, args.processes) and args.core:
+        return 1
+    journal.unlink(missing_ok=True)
+    return 0
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
