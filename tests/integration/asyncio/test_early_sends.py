@@ -5,6 +5,7 @@ if the commands wait for the end of the iteration, however fast or slow the mach
 """
 
 import asyncio
+import itertools
 import signal
 import time
 from functools import partial
@@ -63,6 +64,22 @@ def test_the_server_gets_a_command_before_its_long_loop_iteration_ends(run, serv
 
     run(main())
     assert are_clean(server)
+
+
+def test_the_server_gets_a_group_of_commands_while_many_tasks_prepare_more(run, server):
+    resumed = itertools.count(1)
+
+    async def request(client, i):
+        await client.acquire(f"first {i}", HOUR)
+        if next(resumed) == 60:
+            eventually(lambda: len(server[0].command("KEYS", "second *")) >= 20)
+        return await client.acquire(f"second {i}", HOUR)
+
+    async def main():
+        async with ready(server) as client:
+            assert all(await asyncio.gather(*[request(client, i) for i in range(200)]))
+
+    run(main())
 
 
 def test_the_server_gets_a_drop_ins_command_before_its_long_loop_iteration_ends(run, server):

@@ -79,6 +79,27 @@ def test_the_servers_get_a_greenlets_command_while_other_greenlets_still_work(ma
     check(masters, body)
 
 
+@pytest.mark.extra
+def test_the_server_gets_a_group_of_commands_while_many_greenlets_prepare_more(make_local_masters):
+    body = """
+    client.connect()
+    resumed = []
+    def request(i):
+        first = client.acquire(f"first:{i}", 60_000)
+        resumed.append(i)
+        if len(resumed) == 60:
+            with monkey.get_original("socket", "socket")() as server:  # does not yield to the hub
+                server.connect(("127.0.0.1", int(urls[0].split(":")[2].split("/")[0])))
+                end = time.monotonic() + 5
+                while server.send(b"KEYS second:*\\r\\n") and server.recv(9999).count(b"second") < 20:
+                    assert time.monotonic() < end
+        return first, client.acquire(f"second:{i}", 60_000)
+    for greenlet in [gevent.spawn(request, i) for i in range(200)]:
+        assert all(lock.release() for lock in greenlet.get())
+    """
+    check(make_local_masters(1), body)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize("order", ORDERS)
 def test_the_hub_runs_while_servers_are_silent(masters, order):

@@ -117,6 +117,7 @@ cdef class Reactor:
     cdef readonly SocketSet sockets
     cdef ClientLock lock
     cdef int64_t gather_until_ns    # until when an event loop or hub holds back new commands
+    cdef int gathered               # the rounds that it holds back
     # These fields are guarded by the client's lock.
     cdef int64_t last_run_ns
     cdef bint warm_up       # the next run opens connections even if no round needs them
@@ -127,6 +128,7 @@ cdef class Reactor:
     cdef void disconnect_soon(self) noexcept
     cdef void close_after_fork(self) noexcept
     cdef void gather(self, Py_ssize_t others) noexcept
+    cdef bint holds_back(self, int64_t now) noexcept
     # These methods need the client's lock.
     cdef bint needs_run(self, int64_t now) noexcept
     cdef int run_once(self, bint read) except -1

@@ -27,6 +27,9 @@ cdef int64_t IDLE_NS = 5_000_000
 # How long commands are gathered, for each other caller and each master. One write with TLS takes
 # about as long. A shorter time slows a busy service, and a longer one a service with few requests.
 cdef int64_t GATHER_NS = 50_000
+# The most rounds in one write to a single master. With more, the client and the server work in
+# turns. Each further master doubles it, because small writes to several cost more than they gain.
+cdef int64_t GROUP = 36
 
 
 cdef tuple _describe_error(SocketSet sockets, Socket* s):
@@ -172,11 +175,18 @@ cdef class Reactor:
         """Let the next commands wait for those of `others` further tasks or greenlets.
 
         A runner calls this after each write and each read. A caller that starts a round after
-        `gather_until_ns` sends all queued commands at once. So a client's only caller never waits,
-        and callers that do little but lock are quick enough to share one write. Callers with other
-        work to do send in several groups, and one group works while another awaits its replies.
+        `gather_until_ns`, or whose round completes a group, sends all queued commands at once. So a
+        client's only caller never waits, and a few callers that do little but lock share one write.
+        Many callers, or callers with other work to do, send in several groups, and one group works
+        while another awaits its replies.
         """
         self.gather_until_ns = clock_ns() + others * self.engine.n * GATHER_NS
+        self.gathered = 0
+
+    cdef bint holds_back(self, int64_t now) noexcept:
+        """Count a new round, and return whether it waits for further ones; see `gather`."""
+        self.gathered += 1
+        return now < self.gather_until_ns and self.gathered < GROUP << (self.engine.n - 1)
 
     cdef bint post(self) except -1:
         """Queue the engine's output for sending; to be called before the lock is released.

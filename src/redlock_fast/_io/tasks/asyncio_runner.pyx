@@ -179,7 +179,7 @@ cdef class AsyncioRunner:
     cdef int _start(self, RoundFuture future) except -1:
         cdef RoundQueue queue
         cdef int64_t now = clock_ns()
-        cdef bint at_once = now >= self.reactor.gather_until_ns
+        cdef bint at_once = not self.reactor.holds_back(now)
         # If a send is scheduled, an earlier round of this loop iteration has checked `needs_run`.
         if not self.send_scheduled and self.reactor.needs_run(now):
             self._run_in_task()

@@ -382,7 +382,7 @@ cdef class ThreadRunner:
     cdef int _wait_in_greenlet(self, WaitSlot* w, int64_t until, object hub) except -1:
         cdef bint unsent = self.engine.dirty or self.reactor.sockets.pending or self.unstarted
         cdef bint leads
-        if unsent and clock_ns() >= self.reactor.gather_until_ns:
+        if unsent and not self.reactor.holds_back(clock_ns()):
             self._send_for_greenlets()
         elif unsent and not self.greenlet_flushes:
             self.greenlet_flushes = True
