@@ -91,7 +91,7 @@ def test_the_server_gets_a_group_of_commands_while_many_greenlets_prepare_more(m
             with monkey.get_original("socket", "socket")() as server:  # does not yield to the hub
                 server.connect(("127.0.0.1", int(urls[0].split(":")[2].split("/")[0])))
                 end = time.monotonic() + 5
-                while server.send(b"KEYS second:*\\r\\n") and server.recv(9999).count(b"second") < 20:
+                while server.send(b"KEYS s*\\r\\n") and server.recv(9999).count(b"second") < 20:
                     assert time.monotonic() < end
         return first, client.acquire(f"second:{i}", 60_000)
     for greenlet in [gevent.spawn(request, i) for i in range(200)]:
