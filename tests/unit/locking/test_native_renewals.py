@@ -9,7 +9,7 @@ from support.world import MS, World, name_of
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.renewal.extend import extend_one
 from redlock_fast._locking.request import READER, Contract, Request
-from redlock_fast._locking.transfer import detach
+from redlock_fast._locking.transfer import adopt, detach
 from redlock_fast._protocol.round.round import Round
 from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.wire.commands import ACQUIRE, EXTEND
@@ -218,3 +218,16 @@ def test_detach_waits_for_a_native_renewal_that_is_in_flight():
     arrives_ns = world.now + 100 * MS
     assert world.run(detach(world.session, client.hold)) == token
     assert world.now > arrives_ns
+
+
+def test_detach_sends_no_extension_that_could_cut_the_next_holders_ttl_if_none_is_in_flight():
+    client = Renewed(3)
+    world, late = client.world, client.world.masters[2]
+    world.session.expose(client.hold)
+    late.stopped = True
+    token = world.run(detach(world.session, client.hold))
+    late.stopped = False
+    other = World(world.masters, now=world.now)
+    assert other.run(adopt(other.session, Request(60_000), b"k", b"k", token))
+    world.sleep(0)  # the first holder's commands reach the last master
+    assert late.pttl(b"k", world.now) == 60_000 * MS

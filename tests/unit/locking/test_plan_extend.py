@@ -431,3 +431,16 @@ def test_the_loss_of_a_lock_with_shared_keys_leaves_them_to_the_other_users_of_i
     world.sleep(hold.deadline_ns - world.now)
     assert world.extend(hold) is False
     assert world.values() == [hold.token]
+
+
+def test_an_error_for_one_lock_of_a_batch_does_not_cut_the_extension_of_another():
+    world = World(3)
+    good, bad = world.acquire(b"good"), world.acquire(b"bad")
+    for master in world.masters:
+        master.answers["script"] = lambda words: (
+            b"-NOPERM no access\r\n" if b"bad" in words else None
+        )
+    with pytest.raises(NoQuorum) as raised:
+        world.run(extend(world.session, [good, bad], 10_000))
+    assert raised.value.results == [True, None]
+    assert good.deadline_ns > world.now + 9000 * MS

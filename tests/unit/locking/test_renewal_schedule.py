@@ -71,6 +71,17 @@ def test_with_its_only_server_down_a_lapsed_drop_in_lock_is_still_retried_for_re
         assert master.pttl(b"k", world.now) == (ends_ns - world.now if survives else -1)
 
 
+def test_a_drop_in_lock_survives_a_late_renewal_while_another_thread_reads_the_sockets():
+    keeper = MaintenanceThread(world := World(1))
+    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    keeper.add(lock := world.acquire(ttl_ms=1000))
+    world.plant(0, value=lock.token)  # other code has extended the key
+    world.sleep(1100 * MS)
+    world.session.driver.catch_up = lambda: False
+    keeper.work(100)
+    assert (lock.state, keeper.told) == (HELD, [])
+
+
 def test_renewals_dial_a_down_server_about_ten_times_a_second():
     keeper = MaintenanceThread(world := World(1))
     (master,) = world.masters

@@ -196,6 +196,14 @@ def test_a_release_is_confirmed_whatever_becomes_of_its_message(server, mode, re
     assert server.eval("release", ["k"], OURS, *modes, prefix=prefix) % 4 == 1
 
 
+@pytest.mark.parametrize("name", ["share", *ADOPTIONS])
+def test_a_script_whose_pexpire_is_refused_leaves_no_key_without_an_expiry(server, name):
+    server.reset(*held_by(OURS) if name in ADOPTIONS else ())
+    prefix = before_each_command("if command == 'pexpire' then error('refused') end")
+    assert isinstance(server.run(name, OURS + LABEL, prefix=prefix), str)
+    assert server.hours() == (1 if name in ADOPTIONS else -2)
+
+
 def test_a_repeated_change_of_the_token_is_confirmed_again(server):
     server.reset(*held_by(OURS))
     assert [server.run("retoken") for _ in range(2)] == [1, 1]
