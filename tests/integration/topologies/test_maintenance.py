@@ -18,6 +18,7 @@ import redis
 from support.command_line import PROGRAM
 from support.deployment import blocks
 from support.facades import Tasks, Threads
+from support.fakes import RESET
 from support.helpers import HOUR, Stopwatch, all_have, eventually, values_of
 
 from redlock_fast import Redlock
@@ -301,12 +302,12 @@ def test_a_failover_to_a_replica_that_is_behind_keeps_one_holder_only_after_wait
 
 
 @contextmanager
-def failover_script(group, replicas=1):
+def failover_script(group, replicas=1, ports=None):
     """Start the page's script, with its constants adapted to servers without TLS and passwords."""
     text = blocks("maintenance", "A planned Sentinel failover")[0].text
     constants = {
         "SERVICE": group.service,
-        "SENTINELS": [("127.0.0.1", port) for port in group.sentinels.ports],
+        "SENTINELS": [("127.0.0.1", port) for port in ports or group.sentinels.ports],
         "REPLICAS": replicas,
         "LOGIN": {},
         "TLS": {},
@@ -374,6 +375,36 @@ def test_the_failover_script_gives_up_and_leaves_the_primary_writable(make_proxy
         assert script.returncode == 1
         assert not is_paused(old)
         assert fault == "stopped replica" or replication_of(new)["role"] == "slave"
+        # While a replica is behind, a pause could make the Sentinels promote it.
+        assert (b"client|pause" in old.command("INFO", "commandstats")) <= (fault == "refused")
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("fault", ["lost reply", "in progress"])
+def test_the_failover_script_keeps_writes_paused_if_a_failover_may_have_begun(make_proxy, fault):
+    with LocalSentinel() as group:
+        use_default_periods(group)
+        for sentinel in group.sentinels:  # or they would begin a failover of their own
+            sentinel.command("SENTINEL", "SET", group.service, "down-after-milliseconds", HOUR)
+        old, new = group.nodes
+        new.command("ACL", "SETUSER", "default", "-slaveof")  # so no Sentinel can promote it
+        link = make_proxy(group.sentinels[0])
+
+        def begin():
+            group.sentinels[0].command("SENTINEL", "FAILOVER", group.service)
+            link.up.change = None
+            return RESET
+
+        if fault == "in progress":
+            begin()
+        else:
+            link.up.change = lambda data: begin() if b"FAILOVER" in data else data
+        with failover_script(group, ports=[link.port, *group.sentinels.ports[1:]]) as script:
+            eventually(lambda: script.poll() is not None or is_paused(old), 20)
+            assert script.poll() is None
+            new.command("REPLICAOF", "NO", "ONE")
+            assert script.wait(30) == 0
+        assert replication_of(old)["master_port"] == new.port
 
 
 @pytest.mark.slow
