@@ -42,8 +42,8 @@ PINS = "tests/unit/protocol/scripts/test_scripts.py"
 # So many changes of the code break nearly every test that these tests take them in small groups.
 FIRST_TESTS = "tests/unit/locking"
 GROUP = 12
-# The flips that are left share one run of the quick tests, in this order. If one of them hides the
-# effect of another, that is reported as a survivor.
+# The flips that are left share one pass through the quick tests, in this order. One of them can
+# hide the effect of another, so the core's survivors get a second pass.
 FOLDERS = (
     "unit/locking",
     "unit/protocol",
@@ -254,7 +254,7 @@ class Search:
                 raise
 
 
-def measure(chosen, journal, processes):
+def measure(chosen, journal, processes, passes):
     """Test the flips of the current build. Print the survivors and the score, and return those."""
     search = Search(chosen, journal)
     if search.detected:
@@ -265,7 +265,7 @@ def measure(chosen, journal, processes):
     found = [path for pattern in FOLDERS for path in sorted((ROOT / "tests").glob(pattern))]
     paths = [str(path.relative_to(ROOT)) for path in found if path.name != "__pycache__"]
     search.run_all([(SCRIPT_TESTS, scripts, 1), (FIRST_TESTS, code, GROUP)], processes)
-    for each in code, scripts:
+    for each in (code, scripts) * passes:
         search.run_all([(path, each, len(each)) for path in paths], processes)
     survivors = [flip for flip in flips if flip not in search.detected]
     for flip in survivors:
@@ -304,7 +304,7 @@ def main():
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_LIMIT, MEMORY_LIMIT))
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     journal = args.core or ROOT / "detected.jsonl"
-    if measure(chosen, journal, args.processes) and args.core:
+    if measure(chosen, journal, args.processes, passes=2 if args.core else 1) and args.core:
         return 1
     journal.unlink(missing_ok=True)
     return 0
