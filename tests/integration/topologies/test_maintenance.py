@@ -379,15 +379,20 @@ def test_the_failover_script_gives_up_and_leaves_the_primary_writable(make_proxy
         assert (b"client|pause" in old.command("INFO", "commandstats")) <= (fault == "refused")
 
 
+def prevent_promotion(group, replica):
+    """Make a failover last until the test itself promotes the replica."""
+    use_default_periods(group)
+    for sentinel in group.sentinels:  # or they would begin a failover of their own
+        sentinel.command("SENTINEL", "SET", group.service, "down-after-milliseconds", HOUR)
+    replica.command("ACL", "SETUSER", "default", "-slaveof")
+
+
 @pytest.mark.extra
 @pytest.mark.parametrize("fault", ["lost reply", "in progress"])
 def test_the_failover_script_keeps_writes_paused_if_a_failover_may_have_begun(make_proxy, fault):
     with LocalSentinel() as group:
-        use_default_periods(group)
-        for sentinel in group.sentinels:  # or they would begin a failover of their own
-            sentinel.command("SENTINEL", "SET", group.service, "down-after-milliseconds", HOUR)
         old, new = group.nodes
-        new.command("ACL", "SETUSER", "default", "-slaveof")  # so no Sentinel can promote it
+        prevent_promotion(group, new)
         link = make_proxy(group.sentinels[0])
 
         def begin():
@@ -410,11 +415,8 @@ def test_the_failover_script_keeps_writes_paused_if_a_failover_may_have_begun(ma
 @pytest.mark.slow
 def test_the_failover_script_keeps_writes_paused_until_a_slow_failover_ends():
     with LocalSentinel() as group:
-        use_default_periods(group)
-        for sentinel in group.sentinels:  # or they would begin a failover of their own
-            sentinel.command("SENTINEL", "SET", group.service, "down-after-milliseconds", HOUR)
         old, new = group.nodes
-        new.command("ACL", "SETUSER", "default", "-slaveof")  # so no Sentinel can promote it
+        prevent_promotion(group, new)
         with failover_script(group) as script:
             assert script.stderr.readline().startswith("writes are still paused")
             time.sleep(12)  # the first pause has run out
