@@ -12,6 +12,7 @@ from collections import Counter
 
 import judge
 from members import members, parameters
+from nesting import OpenExtensions, extended_locks
 from values import values_of
 
 from redlock_fast import ClosedError
@@ -21,7 +22,7 @@ MAX_DEPTH = 3
 
 
 class Missing(Exception):
-    """No object of the needed class exists yet."""
+    """No object of the needed class exists yet, or this call cannot be made here."""
 
 
 def finish(coroutine):
@@ -50,6 +51,7 @@ class World:
         self.slots = {kind: {} for api in apis for kind in api.kinds}
         self.last, self.tokens, self.seen_tokens = {}, [], {}
         self.holders, self.returned = judge.Holders(), Counter()
+        self.extensions = OpenExtensions()
         self.over = False
         draw = random.Random(trial.seed)
         self.weights = {
@@ -206,7 +208,12 @@ class Caller:
             await self.decorate(target, depth)
         elif inspect.isroutine(function):
             given = {} if member[0] == "_" else self.arguments(api, function, member)
-            value = await result(getattr(target, member)(**given))
+            blocks = api.name == "native" and not self.world.awaited
+            locks = extended_locks(target, member, given) if blocks else set()
+            if self.world.extensions.may_deadlock(locks):
+                raise Missing
+            with self.world.extensions.during(locks):
+                value = await result(getattr(target, member)(**given))
             self.share(api, value, member)
             # A context is also a decorator. Enter most at once, as programs do.
             if callable(value) and self.random.random() < 0.8 and not self.looks:
