@@ -136,3 +136,25 @@ def test_the_calls_since_an_acquire_decide_how_a_shared_objects_release_may_diff
         steps.append(Step(0, 0, caller, verb, [], fault, 3, results, before, after, "owner"))
     setup = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=False)
     assert bool(permission("glasslion", setup, steps)) == permitted
+
+
+@pytest.mark.parametrize(
+    ("verbs", "keys", "permitted"),
+    [
+        (["acquire", "kill connections", "close client"], "c--", True),
+        (["acquire", "kill connections", "close client"], "cc-", False),
+        (["acquire", "kill connections"], "c--", False),
+        (["acquire", "close client"], "c--", False),
+        (["close client", "acquire", "kill connections"], "c--", False),
+    ],
+)
+def test_a_release_may_miss_one_server_only_after_a_close_and_a_broken_connection(
+    verbs, keys, permitted
+):
+    held = [[("p0o0", 99_000)] * 3] * 2
+    ours = [("p0o0", 99_000) if owner == "c" else (None, -2) for owner in keys]
+    steps = [Step(0, 0, 0, verb, [], None, 1, ("True",) * 2, held, held, "") for verb in verbs]
+    after = [[(None, -2)] * 3, ours]
+    steps.append(Step(0, 0, 0, "release", [], None, 1, ("None",) * 2, held, after, "owner"))
+    setup = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=False)
+    assert bool(permission("redlock_py", setup, steps)) == permitted

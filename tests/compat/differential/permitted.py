@@ -107,6 +107,17 @@ class Case:
                 return own[i + 1 :]
         return []
 
+    def has_closed_and_lost_a_connection(self):
+        """Whether, since the object's last acquire, its client closed and a connection broke."""
+        steps = [*self.history, self.step]
+        start = max((i for i, each in enumerate(steps) if each in self.acquires), default=0)
+        steps = steps[start + 1 :]
+        return any(
+            each.verb == "close client" and each.process == self.step.process for each in steps
+        ) and any(
+            each.verb == "kill connections" or each.fault in ("reset", "outage") for each in steps
+        )
+
     def own_releases(self):
         """Return the caller's releases since its last acquire."""
         mine = self.step.caller, "release"
@@ -231,6 +242,14 @@ PERMITTED = {
         and c.ours == "None"
         and not c.more_keys
         and c.step.before[1][0][0] != "chosen"
+    ),
+    "A server whose connection has broken can keep the key": lambda c: (
+        c.fast
+        and c.several
+        and c.verb == "release"
+        and c.theirs == c.ours
+        and c.differing_owners() == [(None, c.step.who)]
+        and c.has_closed_and_lost_a_connection()
     ),
     "An outage raises `MultipleRedlockException`": lambda c: (
         c.unreachable
