@@ -24,7 +24,7 @@ from redlock_fast._locking.plan cimport AnyRound, Driver, Wait, advance
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
-from redlock_fast._platform.forks cimport process_now
+from redlock_fast._platform.forks cimport check_process, process_now
 from redlock_fast._platform.step_log cimport begin_call, is_on, note_for_client, refresh
 from redlock_fast._protocol.engine.engine cimport Engine
 from redlock_fast._protocol.round.round cimport Round
@@ -91,7 +91,8 @@ cdef class TaskDriver(Driver):
     """The driver of an asyncio client.
 
     Its coroutines raise `ClosedError` if the client is closed before or meanwhile, and
-    `RuntimeError` on another loop than the client's, while that is still open.
+    `RuntimeError` on another loop than the client's, while that is still open, or in a child that a
+    signal handler has forked meanwhile.
     """
 
     deleting = False    # always: the event loop retries deletes, not the maintenance thread
@@ -249,6 +250,7 @@ cdef class TaskDriver(Driver):
         cdef bint ended = False
         cdef RoundFuture future
         cdef object step, now = None
+        cdef int64_t process = process_now()
         self.io.enter_for(is_release)
         if is_new_call:
             self._begin_call()
@@ -256,6 +258,7 @@ cdef class TaskDriver(Driver):
         try:
             while True:
                 step = advance(plan, now, &ended)
+                check_process(process)      # a signal handler may have forked in the plan
                 if ended:
                     return step
                 if type(step) is Round:

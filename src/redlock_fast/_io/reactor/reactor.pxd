@@ -74,6 +74,7 @@ cdef class SocketSet:
     cdef bint has_sender            # a thread is in `send_locked`
     cdef int pollers                # callers that wait for the poller
     cdef bint closed                # `close` was called; the last polling caller closes the poller
+    cdef bint inherited             # this is a forked child's copy, which stays closed (rule 8)
     cdef int64_t enqueues           # calls of `enqueue`
     cdef YieldBudget yields
     cdef readonly int64_t sends     # the number of `send` system calls

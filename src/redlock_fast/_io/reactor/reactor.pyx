@@ -9,7 +9,7 @@ Both methods need the client's lock. Its owner never waits for a master and call
 signal handlers may run inside `ssl`. Lines are not traced here: a trace function needs the GIL.
 """
 
-from errno import ECONNREFUSED, ECONNRESET
+from errno import EBADF, ECONNREFUSED, ECONNRESET
 
 cimport cython
 

@@ -57,6 +57,9 @@ cdef class SocketSet:
     cdef int open(self, bint timed) except -1:
         """Open the poller if necessary. `timed`: enable `set_alarm`, for an event loop."""
         cdef int error
+        if self.inherited:
+            # A call that a signal handler has forked would delete or extend its parent's keys.
+            raise OSError(EBADF, "the connections belong to the parent process")
         if self.poller.fd < 0:
             self.closed = False
             self.timed = timed
@@ -160,6 +163,7 @@ cdef class SocketSet:
                 net.close_socket(self.at[i].fd)
                 self.at[i] = NULL
         self.end = 0
+        self.inherited = True
         net.poller_close_in_child(&self.poller)
 
     cdef void _set_blocked(self, Socket* s, bint blocked) noexcept nogil:

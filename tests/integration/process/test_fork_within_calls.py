@@ -1,0 +1,135 @@
+"""A signal handler can fork between any two steps of a call. The child sends nothing (rule 8).
+
+A handler runs only within Python code. So these tests fork wherever a function of `_locking` is
+entered or left, which a profile function reports. Each child goes on with the call, then exits.
+"""
+
+import inspect
+import os
+import signal
+import sys
+import traceback
+from contextlib import contextmanager
+
+import pytest
+from support.facades import HANG_S
+from support.helpers import HOUR, all_have, descriptors, eventually
+
+import redlock_fast._locking
+
+LOCKING = os.path.dirname(redlock_fast._locking.__file__)
+
+
+class Forks:
+    """Runs one call of either facade, and forks at each of its steps.
+
+    Attributes:
+        reports: what each child found wrong, or "".
+    """
+
+    def __init__(self, api, masters):
+        self.api = api
+        self.ends = [f" to ('127.0.0.1', {port})" for port in masters.ports]
+        self.pipe = None  # in a child: to its parent
+        self.known = {}  # in a child: the sockets that it began with
+        self.reports = []
+
+    def start(self, function, *args, **options):
+        """Start the call in a thread or task, and return a future."""
+
+        def in_thread():
+            with self._forking():
+                return function(*args, **options)
+
+        async def in_task():
+            with self._forking():
+                result = function(*args, **options)
+                return await result if inspect.isawaitable(result) else result
+
+        return self.api.start(in_thread if self.api.module is redlock_fast else in_task)
+
+    def call(self, function, *args, **options):
+        return self.start(function, *args, **options).result(HANG_S)
+
+    @contextmanager
+    def _forking(self):
+        report = ""
+        sys.setprofile(self._fork)
+        try:
+            yield
+        except BaseException as error:
+            if not isinstance(error, RuntimeError):
+                report = traceback.format_exc()
+            raise
+        finally:
+            sys.setprofile(None)
+            if self.pipe is not None:
+                opened = [ends for name, ends in descriptors().items() if name not in self.known]
+                if any(end in each for each in opened for end in self.ends):
+                    report += "has connected"
+                os.write(self.pipe, report.encode())
+                os._exit(0)
+
+    def _fork(self, frame, event, _):
+        if event not in ("call", "return") or not frame.f_code.co_filename.startswith(LOCKING):
+            return
+        reader, writer = os.pipe()
+        if not (pid := os.fork()):
+            sys.setprofile(None)
+            self.pipe, self.known = writer, descriptors()
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(5)
+            return
+        os.close(writer)
+        with open(reader) as pipe:
+            report = pipe.read() + ("hangs or crashes" if os.waitpid(pid, 0)[1] else "")
+        self.reports.append(report and f"{frame.f_code.co_name}:{frame.f_lineno}: {report}")
+
+
+@pytest.fixture
+def forks(api, masters):
+    forks = Forks(api, masters)
+    yield forks
+    assert forks.reports
+    assert list(filter(None, forks.reports)) == []
+
+
+def test_a_child_does_not_delete_the_keys_of_a_group_that_waits(api, masters, forks):
+    client, rival = api.client(masters), api.client(masters)
+    blocker = api.call(rival.acquire, "b", HOUR)
+
+    def body():
+        if forks.pipe is None:
+            assert sum(each.command("EXISTS", "a") for each in masters) >= 2
+
+    block = forks.start(api.within, client.lock_all(["a", "b"], HOUR, wait=HOUR), body)
+    eventually(lambda: masters[0].command("PUBSUB", "NUMSUB", "b:released")[1])
+    api.call(blocker.release)
+    block.result(HANG_S)
+
+
+def test_a_child_does_not_change_the_token_of_a_lock_that_is_detached(api, masters, forks):
+    lock = api.call(api.client(masters).acquire, "res", HOUR)
+    assert api.call(lock.extend)
+    all_have(masters, "res", forks.call(lock.detach))
+
+
+def test_a_child_does_not_adopt_or_release_by_token(api, masters, forks):
+    client = api.client(masters)
+    token = api.call(api.call(client.acquire, "res", HOUR).detach)
+    assert forks.call(client.adopt, "res", token, HOUR).held
+    all_have(masters, "res", token)
+    assert forks.call(client.release_token, "res", token)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda client: client.read_lock("res", HOUR, wait=HOUR),
+        lambda client: client.semaphore("res", 2, HOUR, wait=HOUR),
+    ],
+    ids=["reader", "permit"],
+)
+def test_a_child_takes_no_other_kind_of_lock(api, masters, forks, make):
+    assert forks.call(api.within, make(api.client(masters)), os.getpid) == os.getpid()
