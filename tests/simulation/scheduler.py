@@ -182,6 +182,8 @@ class World:
         """Called with every new lock."""
         request = lock.hold.request
         self.counts["locks"] += 1
+        if lock.hold.key != lock.hold.name:
+            self.fail(f"a caller that asks for {lock.hold.name} gets the key {lock.hold.key}")
         if lock.client.session.settings.contract.shares_keys:
             self._of_drop_ins.append(lock.hold)
         if lock.hold.key in self.keys:

@@ -184,6 +184,22 @@ class Kinds(World):
             self.fail("a semaphore has more holders than its limit")
 
 
+class SimilarNames(Kinds):
+    """Plain locks have names like those that the other kinds derive for their keys and queues."""
+
+    actions = {semaphore: 3, read_lock: 3, write_lock: 2, verbs.lock: 4, verbs.acquire: 2}  # noqa: RUF012
+    reaches = ("hand-over",)
+    ttls_ms = (1000,)
+
+    def configure(self, random):
+        super().configure(random)
+        self.limit = 2
+
+    @cached_property
+    def keys(self):
+        return (*NAMES[:2], *self.permits, b"a\0readers", b"s:permits:%d" % self.limit)
+
+
 class KindsWithDataLoss(Kinds):
     """Like `Kinds`, but servers also lose their keys, and clients use a quarantine."""
 
