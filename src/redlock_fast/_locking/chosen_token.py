@@ -5,14 +5,14 @@ from __future__ import annotations
 from functools import partial
 
 from redlock_fast._locking.hold import Hold, new_hold
-from redlock_fast._locking.plan import ALL_MASTERS, STRAY_NS, Plan, Wait
+from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum, shown, unusable
 from redlock_fast._locking.transfer import adopt
 from redlock_fast._locking.waiting.contend import give_up
 from redlock_fast._protocol.round.round import Round, single_round
-from redlock_fast._protocol.round.rules import FOREVER, YES, is_quorum
+from redlock_fast._protocol.round.rules import FOREVER, STRAY_NS, YES, is_quorum
 from redlock_fast._protocol.wire.commands import ACQUIRE, OWNED, RELEASE
 
 

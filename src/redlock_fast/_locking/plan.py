@@ -23,8 +23,6 @@ from redlock_fast._protocol.round.round import Round
 ALL_MASTERS: Final = 0xFFFFFFFF
 # Compiled loops keep the GIL, so a batch yields to other callers after this many items.
 SLICE: Final = 4096
-# After this long, a responsive master is assumed to have run all commands from closed connections.
-STRAY_NS: Final = 60_000_000_000
 
 
 class Wait:

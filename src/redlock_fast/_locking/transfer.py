@@ -8,7 +8,7 @@ from typing import Final
 from redlock_fast._locking.by_token import loss_reason
 from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.label import token_of
-from redlock_fast._locking.plan import ALL_MASTERS, STRAY_NS, Plan, Wait
+from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.renewal.extend import new_extension
 from redlock_fast._locking.renewal.turns import end_turn, take_turn
 from redlock_fast._locking.request import BY_RETRIES, Request
@@ -20,7 +20,7 @@ from redlock_fast._locking.telemetry import (
     why_no_quorum,
 )
 from redlock_fast._protocol.round.round import Round, single_round
-from redlock_fast._protocol.round.rules import FOREVER, NO, NO_QUORUM, YES
+from redlock_fast._protocol.round.rules import FOREVER, NO, NO_QUORUM, STRAY_NS, YES
 from redlock_fast._protocol.stats import EXTENDED, LOSSES
 from redlock_fast._protocol.wire.commands import ADOPT, RELEASE, RETOKEN
 

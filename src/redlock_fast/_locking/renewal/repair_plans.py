@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from redlock_fast._locking.hold import Hold
-from redlock_fast._locking.plan import STRAY_NS, Plan
+from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.session import Session
 from redlock_fast._protocol.round.round import new_round
-from redlock_fast._protocol.round.rules import FOREVER, NO, YES, is_quorum
+from redlock_fast._protocol.round.rules import FOREVER, NO, STRAY_NS, YES, is_quorum
 
 # The most locks in one query, so that other callers' commands are not delayed for long.
 _MAX_BATCH: Final = 128

@@ -23,6 +23,8 @@ MAX_TRIP_NS = 250 * NS_PER_MS
 # A failing master's backoff starts at BACKOFF_FIRST_NS, and doubles up to BACKOFF_LAST_NS.
 BACKOFF_FIRST_NS = 10 * NS_PER_MS
 BACKOFF_LAST_NS = 500 * NS_PER_MS
+# After this long, a responsive master is assumed to have run all commands from closed connections.
+STRAY_NS = 60_000 * NS_PER_MS
 
 # Verdicts about one lock in one round. YES: granted, ours. NO: taken, lost.
 UNDECIDED = 0
