@@ -3,6 +3,7 @@
 import pytest
 from support.world import MS, World
 
+from redlock_fast._locking.by_token import query
 from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.transfer import adopt
@@ -76,3 +77,31 @@ def test_a_lock_is_not_adopted_once_a_lost_shorter_extension_could_have_ended_it
     lose_command(world, EXTEND, b"k", first.token, 100)
     world.masters[0].delay_ns = 200 * MS
     assert world.run(adopt(world.session, Request(30_000), "k", b"k", first.token)) is None
+
+
+@pytest.mark.parametrize(("n", "masters"), [(1, [0]), (3, [0, 1])])
+def test_a_doubt_that_arises_after_an_adoption_limits_the_later_extensions(n, masters):
+    world = World(n)
+    first = world.acquire(ttl_ms=2000)
+    hold = world.run(adopt(world.session, Request(10_000), "k", b"k", first.token))
+    deadline_ns = hold.deadline_ns
+    world.sleep(1000 * MS)
+    lose_command(world, EXTEND, b"k", first.token, 2000, masters)
+    assert world.extend(hold, 10_000)
+    assert hold.deadline_ns == deadline_ns
+
+
+def test_an_adopted_lock_is_not_limited_by_the_discarded_doubts_of_other_locks():
+    world = World(1)
+    first = world.acquire(ttl_ms=10_000)
+    hold = world.run(adopt(world.session, Request(10_000), "k", b"k", first.token))
+    for part in range(3):
+        world.masters[0].stopped = True
+        for each in range(3000):
+            world.begin(Round(EXTEND, 1, [b"%d:%d" % (part, each)], [b"t"], 100))
+        world.cut(0)
+        world.masters[0].stopped = False
+        assert world.run(query(world.session, OWNED, b"k", hold.token, 1))
+    assert world.engine.topology.lost_ttl_ms(b"k", first.token, 0) == 100
+    assert world.extend(hold, 10_000)
+    assert hold.deadline_ns == world.now + 9898 * MS
