@@ -1,8 +1,8 @@
 """The small changes that `flips` makes to the sources, and the switches that turn them on.
 
-In Python and Cython, a change negates a comparison, or drops one operand of `and`, `or` or `&`.
-In Lua, it drops such an operand, a condition, an `include`, a write or an option such as 'nx'; or
-it moves a comparison's boundary, as from `<` to `<=`.
+In Python and Cython, a change negates a comparison, drops one operand of `and`, `or` or `&`, or
+turns `&=` or `|=` into `=`. In Lua, it drops such an operand, a condition, an `include`, a write or
+an option such as 'nx'; or it moves a comparison's boundary, as from `<` to `<=`.
 """
 
 import re
@@ -15,17 +15,38 @@ from simulation import expressions
 
 # What decides who holds a lock. These are all scripts but the wait queue's and the command line's.
 CORE = (
+    "_locking/batch.py",
+    "_locking/by_token.py",
+    "_locking/chosen_token.py",
     "_locking/fencing.py",
     "_locking/hold.py",
+    "_locking/kinds/group.py",
+    "_locking/kinds/ownership.py",
+    "_locking/kinds/readers.py",
     "_locking/renewal/deadlines.py",
+    "_locking/renewal/expiry.py",
     "_locking/renewal/extend.py",
+    "_locking/renewal/repair_plans.py",
     "_locking/renewal/repairs.py",
+    "_locking/renewal/turns.py",
     "_locking/session.py",
     "_locking/transfer.py",
+    "_protocol/connection/pipeline.pxi",
+    "_protocol/node/pending.pxi",
+    "_protocol/node/quarantine.pxi",
+    "_protocol/round/renewal_handle.pyx",
+    "_protocol/round/round.pyx",
     "_protocol/round/rules.py",
+    "_protocol/topology/cluster_node.pxi",
+    "_protocol/topology/refreshers.pxi",
     "_protocol/*.lua",
     "compat/*.lua",
 )
+# Of these files, only some functions.
+CORE_FUNCTIONS = {
+    "_protocol/topology/cluster.pxi": ("_place", "_must_wait"),
+    "_protocol/topology/topology.pyx": ("check_identity",),
+}
 NOT_CORE = "*/queue/*.lua", "*_queue.lua"
 FILES = (*CORE, "_locking/*.py", "_locking/*.px[di]", "_protocol/*.py", "_protocol/*.p[xy][dix]")
 
@@ -36,6 +57,13 @@ PYTHON_SWITCHES = {
     "or": "(not ? and _)",
     "&": "(-1 if ? else _)",
 }
+# Before `x &= y` or `x |= y`, a switch gives `x` the value that leaves only `y`.
+PYTHON_RESETS = {"&=": "{0} = (-1 if ? else {0}); _", "|=": "{0} = (0 if ? else {0}); _"}
+# This leaves out the union of sets, for which no number is neutral.
+PYTHON_UPDATE = re.compile(
+    r"^ +(?P<statement>(?P<target>[^\s#][^#\n]*?) (?P<operator>[&|]=) (?!\{)[^#\n]*[^#\s])",
+    re.MULTILINE,
+)
 LUA_DROPS = {"and": "(true or _)", "or": "(false and _)"}
 LUA_BOUNDARIES = {"<": "<=", "<=": "<", ">": ">=", ">=": ">"}
 LUA_WRITE = re.compile(
@@ -56,7 +84,7 @@ class Change(NamedTuple):
     Attributes:
         what: describes the change, and identifies it in its file. It has no line number, so it
             stays the same when other code is edited.
-        form: the new text, in which "_" stands for the old one.
+        form: the new text, in which the last "_" stands for the old one.
     """
 
     file: str
@@ -86,6 +114,10 @@ def _python_changes(source):
         verb = "negate" if kind == "comparison" else "drop"
         what = f"{_function_at(source, start)}: {verb} {source[start:end]}"
         yield start, end, what, PYTHON_SWITCHES[kind]
+    for found in PYTHON_UPDATE.finditer(source):
+        start, end = found.span("statement")
+        what = f"{_function_at(source, start)}: assign in {found['statement']}"
+        yield start, end, what, PYTHON_RESETS[found["operator"]].format(found["target"])
 
 
 def _lua_changes(source):
@@ -142,6 +174,8 @@ def find_all(sources):
 
 
 def is_core(change):
+    if change.what.partition(":")[0] in CORE_FUNCTIONS.get(change.file, ()):
+        return True
     return _matches(change.file, CORE) and not _matches(change.file, NOT_CORE)
 
 
@@ -152,9 +186,10 @@ def draw(changes, seed, count):
 
 def _around(change, switch):
     """Return the texts to insert before and after the code that `change` applies to."""
-    before, wraps, after = change.form.partition("_")
     if not change.file.endswith(".lua"):
+        before, _, after = change.form.rpartition("_")  # a name before it may contain one too
         return before.replace("?", switch), after.replace("?", switch)
+    before, wraps, after = change.form.partition("_")
     if wraps:
         return LUA_SWITCH.format(switch, before, ""), LUA_SWITCH.format(switch, after, "")
     return tuple(LUA_SWITCH.format(switch, before, "_").split("_"))

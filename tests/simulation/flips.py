@@ -42,8 +42,8 @@ PINS = "tests/unit/protocol/scripts/test_scripts.py"
 # So many changes of the code break nearly every test that these tests take them in small groups.
 FIRST_TESTS = "tests/unit/locking"
 GROUP = 12
-# The flips that are left share one pass through the quick tests, in this order. One of them can
-# hide the effect of another, so the core's survivors get a second pass.
+# The flips that are left share their runs of the quick tests, in this order. One of them can hide
+# the effect of another, so those of one line never share a run, and the core gets a second pass.
 FOLDERS = (
     "unit/locking",
     "unit/protocol",
@@ -230,11 +230,13 @@ class Search:
             self.run(folder, blamed[later[0]], later)
 
     def run_in_groups(self, path, flips, size):
-        """Run the tests of `path` with `size` of the undetected flips at a time."""
+        """Run the tests of `path` with up to `size` of the undetected flips at a time."""
         flips = [flip for flip in flips if flip not in self.detected]
         if not flips:
             return
-        groups = math.ceil(len(flips) / size)
+        # The changes of one line follow each other, so this many groups keep them all apart.
+        lines = Counter((self.chosen[flip].file, self.chosen[flip].line) for flip in flips)
+        groups = max(math.ceil(len(flips) / size), *lines.values())
         with closing(Folder(path, self.chosen)) as folder:
             for first in range(groups):
                 # A test that has detected one flip is likely to detect the next.

@@ -2,10 +2,11 @@
 
 import ast
 import re
+from fnmatch import fnmatch
 
 import pytest
 
-from simulation.changes import draw, find, find_all, is_core, with_switches
+from simulation.changes import CORE, CORE_FUNCTIONS, draw, find, find_all, is_core, with_switches
 from simulation.flips import HARMLESS
 from simulation.mutants import SOURCES
 
@@ -47,6 +48,26 @@ def test_a_comparison_is_found_with_its_operands_and_nothing_else_is(source, exp
 )
 def test_each_operand_of_and_or_and_a_mask_is_found(source, expected):
     assert described(source, "drop") == expected
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected"), [("a_b |= 3  # c", [7, 3]), ("a_b &= 3", [2, 3]), ("s |= {1}", [6])]
+)
+def test_a_switch_turns_the_update_of_a_mask_into_an_assignment(statement, expected):
+    source = f"if True:\n    {statement}\n"
+    found = [each for each in find(source) if ": assign in " in each.what]
+    results = []
+    for switches in [{}, *({each: "True"} for each in found)]:
+        names = {"a_b": 6, "s": set()}
+        exec(with_switches(source, dict.fromkeys(found, "False") | switches), names)
+        results.append(names["a_b"])
+    assert results == expected
+
+
+def test_each_file_and_function_that_is_named_as_core_has_changes(found):
+    places = {(each.file, each.what.partition(":")[0]) for each in found}
+    assert {(file, name) for file, names in CORE_FUNCTIONS.items() for name in names} <= places
+    assert [each for each in CORE if not any(fnmatch(file, each) for file, _ in places)] == []
 
 
 def test_each_change_of_a_script_applies_alone_and_none_leaves_a_trace():
