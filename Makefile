@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all test-untimed test-timed test-sweep test-portable \
     test-long ci tiers tiers-virtual tiers-real recipes cases \
-    spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
+    spec simulate mutants peer-suites coverage sanitize fuzz lint api-pages docs site-check bench \
     compare smoke soak stress sweep regressions test-lowest platforms test-servers pins pins-check canary clean pip FORCE
 
 MAIN_TARGETS := demo test lint docs bench ci
@@ -206,6 +206,9 @@ lint: $(call has,test bench lint) ## check style, types, the Lua scripts and wor
 	$(VENV)/bin/zizmor --quiet --offline .github
 	@tr -d , <.github/workflows/release.yml | grep -qF 'part: [$(PARTS)]' || \
 	    { echo 'release.yml must list the PARTS of test-all' >&2; exit 1; }
+
+api-pages: $(VENV)/has-test ## rewrite the entries of docs/reference/api*.md from the signatures and docstrings
+	$(PY) docs/api.py
 
 docs: $(call has,docs) ## build the documentation, as build/docs/index.html
 	@rm -rf build/docs

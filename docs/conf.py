@@ -4,30 +4,19 @@ from __future__ import annotations
 
 import importlib.metadata
 import re
-from typing import Any
 
 from sphinx.application import Sphinx
-from sphinx.ext.napoleon import Config, GoogleDocstring
 
 project = "redlock_fast"
 author = "redlock_fast contributors"
 copyright = author  # noqa: A001 - Sphinx requires this name
 release = version = importlib.metadata.version("redlock-fast")
 
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
-myst_heading_anchors = 3
+extensions = ["myst_parser"]
+myst_heading_anchors = 4
 
 smartquotes_action = "D"  # convert only dashes, because quotes are meant literally
 nitpicky = True
-
-# In a docstring, `code` becomes a link if it names something in the reference.
-default_role = "py:obj"
-nitpick_ignore_regex = [("py:(obj|class|data|exc)", ".*")]
-autodoc_docstring_signature = False
-autodoc_member_order = "groupwise"
-autodoc_typehints = "none"  # type hints would triple the length of most signatures
-add_module_names = False
-toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
 html_title = f"{project} {release}"
@@ -38,20 +27,25 @@ html_copy_source = False
 html_show_sphinx = False
 
 
-def format_docstring(_app: Sphinx, *event: Any) -> None:
-    """Convert a Google-style docstring to reStructuredText.
+def add_targets(_app: Sphinx, _page: str, source: list[str]) -> None:
+    """Turn the `py:` comments of the API pages, which GitHub hides, into Sphinx's Python targets.
 
-    This calls napoleon directly. Enabled as a Sphinx extension, it would misread the text before
-    the first colon of a property's docstring as the property's type.
+    A target gives the heading below it the object's full name as an anchor, and adds that name to
+    the search and to objects.inv. A second name in the comment says where a class is defined.
     """
-    lines = event[-1]
-    text = "\n".join(lines)
-    # Drop indented examples. The guides have complete examples, which the tests run.
-    text = re.sub(r"^(\S.*\n)\n(    .*\n)+", r"\1", text, flags=re.MULTILINE)
-    style = Config(napoleon_use_ivar=True, napoleon_use_param=False, napoleon_use_rtype=False)
-    lines[:] = GoogleDocstring(text, style, what="function").lines()
+
+    def directive(comment: re.Match[str]) -> str:
+        kind, name, defined_as = comment.groups()
+        options = (
+            [] if kind == "module" else [":no-typesetting:", ":no-contents-entry:", ":module:"]
+        )
+        if defined_as:
+            options.append(f":canonical: {defined_as}")
+        return "\n".join([f"```{{py:{kind}}} {name}", *options, "```"])
+
+    source[0] = re.sub(r"<!-- py:(\w+) ([\w.]+)(?: ([\w.]+))? -->", directive, source[0])
 
 
 def setup(app: Sphinx) -> None:
-    """Register the docstring converter. Sphinx calls this at startup."""
-    app.connect("autodoc-process-docstring", format_docstring)
+    """Register `add_targets`. Sphinx calls this at startup."""
+    app.connect("source-read", add_targets)
