@@ -1,8 +1,8 @@
 """Programs written for earlier versions keep working: additions pass, removals and changes fail.
 
-`published/` has a snapshot of each version's public API, made by `support.surface`. It omits the
-members and constructors that the version's API reference did not list. Never edit those files to
-make a test pass.
+`published_api.json` lists each fact of the public API under the first release that offered it, and
+`support.surface` adds a release's new facts. Early entries omit the members and constructors that
+their API reference did not list. Never edit that file to make a test pass.
 """
 
 import ast
@@ -22,10 +22,14 @@ from support.helpers import HOUR, occupy
 import redlock_fast
 
 ROOT = Path(__file__).parents[2]
-PUBLISHED = {
-    path.stem: json.loads(path.read_text())
-    for path in sorted(Path(__file__).with_name("published").glob("*.json"))
-}
+PUBLISHED = json.loads(surface.RECORD.read_text())
+
+
+def published(part):
+    """Return the facts of "surface" or "pickles" as (first release, key, value)."""
+    facts = [(name, *fact) for name, entry in PUBLISHED.items() for fact in entry[part].items()]
+    assert facts
+    return facts
 
 
 def parameters(signature):
@@ -90,33 +94,37 @@ def test_the_signature_check_accepts_additions_and_rejects_other_changes(new, ke
     assert is_kept("name f", "def f(a, b=1, *, c=2)", new) is kept
 
 
-@pytest.fixture(scope="module")
-def current():
-    return surface.describe()
+def test_a_release_only_adds_its_new_facts_to_the_record():
+    old = {"1": {"surface": {"f": "f()", "gone": ""}}, "2": {"surface": {"g": "g()"}}}
+    offered = {"surface": {"f": "f(a=0)", "g": "g()", "h": ""}}
+    record = surface.with_release(old, "3", offered)
+    assert record == {**old, "3": {"surface": {"f": "f(a=0)", "h": ""}}}
+    with pytest.raises(ValueError, match="3 is already recorded"):
+        surface.with_release(record, "3", offered)
 
 
-@pytest.mark.parametrize("version", PUBLISHED)
-def test_names_signatures_stats_metrics_and_flags_are_kept(version, current):
+def test_names_signatures_stats_metrics_and_flags_are_kept():
+    current = surface.describe()
     broken = [
-        f"{key}: was {old!r}, is {current.get(key)!r}"
-        for key, old in PUBLISHED[version]["surface"].items()
+        f"{key}: was {old!r} in {release}, is {current.get(key)!r}"
+        for release, key, old in published("surface")
         if not is_kept(key, old, current.get(key))
     ]
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize("version", PUBLISHED)
-def test_pickles_from_earlier_releases_still_load(version):
+def test_pickles_from_earlier_releases_still_load():
     fresh = dict(surface.picklable())
-    for path, text in PUBLISHED[version]["pickles"].items():
+    for release, path, text in published("pickles"):
+        where = f"{path} of {release}"
         stored = base64.b64decode(text)
         loaded, expected = pickle.loads(stored), fresh[path]
-        assert type(loaded) is type(expected)
-        assert str(loaded) == str(expected)
-        assert getattr(loaded, "__dict__", None) == getattr(expected, "__dict__", None)
+        assert type(loaded) is type(expected), where
+        assert str(loaded) == str(expected), where
+        assert getattr(loaded, "__dict__", None) == getattr(expected, "__dict__", None), where
         # A pickle names its class's module. That name must not change, or a process with the old
         # version could not load a pickle from the new one.
-        assert type(expected).__module__.encode() in stored
+        assert type(expected).__module__.encode() in stored, where
 
 
 def test_entry_points_are_kept():

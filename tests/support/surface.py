@@ -1,10 +1,10 @@
 """Describe the public API of the installed version, as a flat dict of strings.
 
-To store the description of a release, run this file with that release installed:
+To add a release's new facts to `RECORD`, set its version and run:
 
-    python tests/support/surface.py > tests/project/published/VERSION-COMMIT.json
+    python tests/support/surface.py
 
-It uses only public names, so it runs with every version.
+`make regressions` also calls `exported` with earlier versions, which may lack a module or a name.
 """
 
 import base64
@@ -18,6 +18,7 @@ import pickle
 import re
 import runpy
 import sys
+from pathlib import Path
 from unittest import mock
 
 import redlock_fast
@@ -25,6 +26,7 @@ import redlock_fast.asyncio
 from redlock_fast.compat import redlock_py
 from redlock_fast.testing import LocalMasters
 
+RECORD = Path(__file__).parents[1] / "project" / "published_api.json"
 DROP_INS = "redlock_py redlock aioredlock pottery redis_lock redis_lock_asyncio python_redis_lock"
 # Maps each public module to its public names. An empty string means the module's `__all__`.
 MODULES = {
@@ -171,15 +173,30 @@ def describe():
             for name in vars(drop_in):
                 if not name.startswith("_"):
                     found.setdefault(f"name {redlock_py.__name__}.Redlock.{name}", "")
-        if exists(".contrib"):
-            found.update(prometheus(one))
-            found.update(opentelemetry(one))
-    if exists(".__main__"):
-        found.update(flags())
+        found.update(prometheus(one))
+        found.update(opentelemetry(one))
+    found.update(flags())
     return found
 
 
+def with_release(record, version, offered):
+    """Return the record with a new entry for `version`: the facts that no earlier entry has.
+
+    Each entry, like `offered`, maps "surface" and "pickles" to a dict. A fact is a key and its
+    value, so a signature that has grown is a new fact, and the earlier one stays.
+    """
+    if version in record:
+        raise ValueError(f"{version} is already recorded: set the new version first")
+    entry = {}
+    for part, facts in offered.items():
+        known = {fact for earlier in record.values() for fact in earlier[part].items()}
+        entry[part] = dict(sorted(facts.items() - known))
+    return {**record, version: entry}
+
+
 if __name__ == "__main__":
-    pickles = {path: base64.b64encode(pickle.dumps(each)).decode() for path, each in picklable()}
-    stored = {"surface": describe(), "pickles": pickles}
-    sys.stdout.write(json.dumps(stored, indent=1, sort_keys=True) + "\n")
+    # The default protocol depends on the interpreter, and other bytes would count as a new fact.
+    pickles = {path: base64.b64encode(pickle.dumps(each, 4)).decode() for path, each in picklable()}
+    offered = {"surface": describe(), "pickles": pickles}
+    record = with_release(json.loads(RECORD.read_text()), redlock_fast.__version__, offered)
+    RECORD.write_text(json.dumps(record, indent=1) + "\n")
