@@ -122,7 +122,7 @@ def test_a_child_inherits_no_lock_or_socket_and_opens_its_own_connections(
         assert mine
         assert mine.token != lock.token
         all_have(masters, "child", mine.token)
-        assert [clients_of(master) for master in masters] == [2] * 3
+        assert all(clients_of(master) >= 2 for master in masters)  # more, if a stall opens a spare
         assert client.release(mine)
 
     in_child(work)

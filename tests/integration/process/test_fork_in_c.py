@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import os
 import platform
+import re
 import signal
 import threading
 import time
@@ -24,7 +25,7 @@ from support.helpers import (
     Child,
     MakeClient,
     all_have,
-    clients_of,
+    ask,
     eventually,
     in_child,
     occupy,
@@ -35,7 +36,7 @@ from support.helpers import (
 from redlock_fast import ClosedError, Lock, Redlock
 from redlock_fast import asyncio as redlock_asyncio
 from redlock_fast._platform.sockets import SELECTABLE
-from redlock_fast.testing import LocalMasters
+from redlock_fast.testing import LocalMaster, LocalMasters
 
 pytestmark = [pytest.mark.case("C168"), pytest.mark.linux("/proc")]
 
@@ -76,6 +77,11 @@ def _owns_nothing(client: Redlock, lock: Lock) -> None:
         pass
 
 
+def _ids_after_set(master: LocalMaster) -> set[bytes]:
+    """Return the IDs of a server's connections whose last command was SET."""
+    return set(re.findall(rb"^id=(\d+) .* cmd=set ", ask(master, "CLIENT", "LIST"), re.MULTILINE))
+
+
 def _sleeps(native_id: int) -> bool:
     """Return whether a thread goes 50 ms without a context switch, and awaits no CPU then."""
 
@@ -103,13 +109,18 @@ def test_a_child_holds_no_lock_and_shares_no_connection_of_its_parent(
     lock = client.acquire("res", HOUR)
     assert lock
     all_have(masters, "res", lock.token)
+    parents = [_ids_after_set(master) for master in masters]
+    assert all(parents)
 
     def work() -> None:
         _owns_nothing(client, lock)
         client.connect()
         assert client.acquire("res", HOUR) is None
-        assert [clients_of(master) for master in masters] == [2] * 3
         _lives(client, "child")
+        # The child's scripts did not use the parent's connections. Its own are not counted, because
+        # a stall of 700 ms makes it open a spare.
+        for master, ids in zip(masters, parents, strict=True):
+            assert ids <= _ids_after_set(master)
         # Wait for other threads to exit. The grandchild would hang if one of them were requesting
         # the GIL or holding a malloc lock at the fork.
         eventually(lambda: len(os.listdir("/proc/self/task")) == 1)
