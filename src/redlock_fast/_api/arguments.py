@@ -1,7 +1,7 @@
 # Compiled by Cython, with the C types of arguments.pxd.
 """Validates callers' arguments before anything is sent: resources, durations, tokens, counts.
 
-Every duration of the native API is in whole milliseconds: an integer (by `operator.index`, but not
+Every duration of the main API is in whole milliseconds: an integer (by `operator.index`, but not
 a bool), a `timedelta`, which is rounded up, or `math.inf` where no limit is needed. To catch
 durations given in seconds, a float is refused, and an int ttl below 1000 gets a warning.
 """
@@ -229,13 +229,13 @@ def token(value: str | bytes) -> bytes:
     return value
 
 
-def not_native(expected: str, value: object) -> TypeError:
+def wrong_class(expected: str, value: object) -> TypeError:
     """Return an error that names the value's module, since drop-ins have the same class names."""
     kind = f"{type(value).__module__}.{_kind(value)}".removeprefix("builtins.")
-    return TypeError(
-        f"expected a {expected}, not {kind}: this needs the class of the main API, "
-        "from redlock_fast or redlock_fast.asyncio"
-    )
+    text = f"expected a {expected}, not {kind}"
+    if type(value).__module__ not in ("redlock_fast.client", "redlock_fast.asyncio"):
+        text += ": this needs the class of the main API, from redlock_fast or redlock_fast.asyncio"
+    return TypeError(text)
 
 
 def _kind(value: object) -> str:

@@ -113,8 +113,8 @@ class BaseContext:
         self._new = False
         if callable(self._resource):
             raise TypeError(
-                "cannot enter: this lock is named after the arguments of a call, so it is good "
-                "as a decorator only; in a with-block, give lock() the name itself"
+                "cannot enter: a function as the lock's name works only in a decorator; "
+                "in a with-block, give lock() the name itself"
             )
         if self._used:
             raise RuntimeError("cannot enter: this context is in use; make one for each with-block")

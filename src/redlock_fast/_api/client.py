@@ -67,7 +67,7 @@ class BaseClient(ClientLifecycle):
     def _own(self, lock: object) -> BaseLock:
         """Return `lock` after checking that it belongs to this client."""
         if not isinstance(lock, BaseLock):
-            raise arguments.not_native("Lock", lock)
+            raise arguments.wrong_class("Lock", lock)
         own: BaseLock = cython.cast(BaseLock, lock)
         if own._client is not self:
             raise ValueError("the lock was taken by another client")

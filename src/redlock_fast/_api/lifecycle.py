@@ -16,7 +16,7 @@ from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_master
 from redlock_fast._locking import batch
 from redlock_fast._locking.label import check_owner, owner_field
 from redlock_fast._locking.plan import Plan
-from redlock_fast._locking.request import NATIVE, Settings
+from redlock_fast._locking.request import MAIN_API, Settings
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.traces import Traces
 from redlock_fast._platform.clock import wall_us
@@ -47,7 +47,7 @@ class ClientLifecycle:
     """The part of a client that owns its `Session`. Arguments: see `redlock_fast.Redlock`."""
 
     __signature__ = CONSTRUCTOR
-    _rf_contract = NATIVE  # the drop-ins' clients have another
+    _rf_contract = MAIN_API  # the drop-ins' clients have another
 
     _session: Session
     _settings: Settings

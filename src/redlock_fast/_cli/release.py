@@ -18,7 +18,7 @@ from redlock_fast._cli.text import decode, name_bytes, shown_name, stored_name, 
 
 _MAX_BYTES = 4096
 # A token of this library, with or without a label. In a terminal, redis-cli prints it in quotes.
-_NATIVE = re.compile(rb'"?([0-9a-f]{40})(?: since=[0-9]+ owner=.*)?')
+_OUR_TOKEN = re.compile(rb'"?([0-9a-f]{40})(?: since=[0-9]+ owner=.*)?')
 # Error replies, which redis-cli writes to a pipe in place of a value.
 _ERROR = re.compile(rb"(?:\(error\) )?(ERR|NOAUTH|NOPERM|WRONGPASS|WRONGTYPE|MOVED|ASK|LOADING) ")
 
@@ -80,8 +80,8 @@ def _tokens(data: bytes, key: bytes) -> list[bytes]:
         raise ValueError(f"expected a token, not the server's error {error[1].decode()}")
     if b"\n" in cleaned:
         raise ValueError("expected one token, not several lines")
-    native = _NATIVE.fullmatch(cleaned.lower())
-    return list(dict.fromkeys((native[1] if native else cleaned, cleaned, exact)))
+    ours = _OUR_TOKEN.fullmatch(cleaned.lower())
+    return list(dict.fromkeys((ours[1] if ours else cleaned, cleaned, exact)))
 
 
 def _read(descriptor: int) -> bytes:

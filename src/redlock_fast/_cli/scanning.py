@@ -138,7 +138,7 @@ def _examine(result: Scan, send: Send, keys: Sequence[bytes]) -> None:
         elif isinstance(start, redis.ResponseError) and not is_redirect(start):
             result.unreadable = True
     for key, content in read_keys(send, candidates).items():
-        if isinstance(content, Key) and content.is_native_lock:
+        if isinstance(content, Key) and content.has_our_format:
             result.found.add(key)
 
 

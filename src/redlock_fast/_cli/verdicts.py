@@ -45,7 +45,7 @@ class Key(NamedTuple):
         return label.token_of(self.value)
 
     @property
-    def is_native_lock(self) -> bool:
+    def has_our_format(self) -> bool:
         """Whether the key has this library's format. Other locks cannot be told from plain data."""
         if self.value is None:
             return bool(self.readers)

@@ -19,7 +19,7 @@ _SYSTEM_DRAW: Final = entropy.draw_tokens
 class Contract:
     """What a client promises its callers, where a drop-in's original promises something else.
 
-    This is the only way in which the drop-ins' rules enter the core. The native API has `NATIVE`,
+    This is the only way in which the drop-ins' rules enter the core. The main API has `MAIN_API`,
     where all attributes are false, and `compat` sets them all.
 
     Attributes:
@@ -45,7 +45,7 @@ class Contract:
         self.patience_per_round = patience_per_round
 
 
-NATIVE: Final = Contract()
+MAIN_API: Final = Contract()
 
 
 class Settings:
@@ -68,7 +68,7 @@ class Settings:
         draw: Callable[[int], list[bytes]],
         jitter: Callable[[], float],
         max_ttl_ms: int = MAX_MS,
-        contract: Contract = NATIVE,
+        contract: Contract = MAIN_API,
     ) -> None:
         self.retries = retries
         self.retry_delay_ns = retry_delay_ns

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from redlock_fast._api.arguments import Milliseconds, milliseconds, not_native, resource_key
+from redlock_fast._api.arguments import Milliseconds, milliseconds, resource_key, wrong_class
 from redlock_fast._api.client import BaseClient
 from redlock_fast._api.lock import BaseLock
 from redlock_fast._config.masters import MasterSpec, parse_masters
@@ -38,7 +38,7 @@ def redirect(
         RuntimeError: the client holds a lock on its own servers.
     """
     if not isinstance(client, BaseClient):
-        raise not_native("Redlock client", client)
+        raise wrong_class("Redlock client", client)
     reply_ms = milliseconds("master_timeout", master_timeout, least=1)
     session = client._session_now()
     timeouts = Timeouts.fixed(reply_ms, session.engine.timeouts.connect_ns // NS_PER_MS)

@@ -442,6 +442,14 @@ def test_passing_another_object_as_a_lock_raises_type_error(
             call()
 
 
+def test_only_another_apis_class_is_told_to_use_the_main_api(masters: LocalMasters) -> None:
+    with Redlock(masters.urls) as client, client.lock_all(["a", "b"]) as group:
+        with pytest.raises(TypeError, match=r"^expected a Lock, not [\w.]+\.LockGroup$"):
+            client.release(group)
+        with pytest.raises(TypeError, match="not str: this needs the class of the main API"):
+            client.release("a")
+
+
 def test_constructing_a_lock_directly_raises_type_error() -> None:
     with pytest.raises(TypeError, match="acquire"):
         Lock()

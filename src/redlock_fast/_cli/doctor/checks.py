@@ -566,7 +566,7 @@ def _even_number(case: Case) -> str:
 @register(
     NOTE,
     "While it is down, there are no locks.",
-    "name three servers",
+    "use three independent servers",
     _MORE_SERVERS,
     together=True,
 )

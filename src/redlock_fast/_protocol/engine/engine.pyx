@@ -360,21 +360,20 @@ cdef class Engine:
         """
         cdef Topology topology = self.topology
         cdef Node node
-        cdef bint in_use
-        if (
-            self.unready_mask and self.timeouts.patience_ns
-            and now - self.ticked_ns > PROCESS_PAUSE_NS
-        ):
+        cdef bint in_use, is_nothing_due
+        cdef bint was_process_paused = now - self.ticked_ns > PROCESS_PAUSE_NS
+        if was_process_paused and self.unready_mask and self.timeouts.patience_ns:
             _excuse_pause(&self.open, topology.nodes, self.timeouts, self.ticked_ns, now)
         self.now_ns = self.ticked_ns = now
         self.redials = False        # the reactor has already read this flag, through `wants`
         if self.dirty and self.has_deferred:
             self.do_deferred()
-        if (
+        is_nothing_due = (
             not self.unready_mask and not self.batches and self.open.after.due_ns > now
             and (topology.refreshers is None or self._refresh_ns(now) > now)
             and topology.is_idle(now)
-        ):
+        )
+        if is_nothing_due:
             return 0
         self.dirty = True
         for node in topology.nodes:
