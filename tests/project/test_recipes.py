@@ -73,6 +73,72 @@ def test_a_celery_task_finishes_and_releases_its_lock_after_sigterm(recipe):
     assert not recipe.locks.command("EXISTS", "lock:import:north")
 
 
+def send_task(recipe, module, call):
+    assert recipe.run("python", "-c", f"import {module}; {module}.{call}").wait() == 0
+
+
+def successes_of(worker):
+    return re.findall(r"succeeded in \S+ '?(\w+)", worker.said())
+
+
+def start_late_worker(recipe):
+    recipe.write("late_tasks.py", "desk.work()")
+    return recipe.start("celery -A late_tasks", "--concurrency=2", "--without-mingle")
+
+
+def test_with_late_acknowledgements_a_killed_celery_task_runs_again_when_its_lock_expires(recipe):
+    worker = start_late_worker(recipe)
+    send_task(recipe, "late_tasks", "import_orders.delay('north')")
+    killed = recipe.wait_until_work_begins()
+    old_token = recipe.locks.command("GET", "lock:import:north")
+    os.kill(killed, signal.SIGKILL)
+    # Celery can take seconds to notice the kill, so count the old lock's ttl from the first retry.
+    assert recipe.locks.command("PERSIST", "lock:import:north")
+    eventually(lambda: re.search("retry: .*NotAcquired", worker.said()), PATIENCE_S)
+    assert recipe.locks.command("PEXPIRE", "lock:import:north", 10_000)
+
+    assert recipe.wait_until_work_begins() != killed
+    assert recipe.locks.command("GET", "lock:import:north") not in (None, old_token)
+    assert successes_of(worker) == []
+    recipe.let_work_end()
+    eventually(lambda: successes_of(worker) == ["done"], PATIENCE_S)
+    assert not recipe.locks.command("EXISTS", "lock:import:north")
+
+
+def test_with_late_acknowledgements_a_duplicate_celery_task_runs_after_the_first(recipe):
+    worker = start_late_worker(recipe)
+    send_task(recipe, "late_tasks", "import_orders.delay('north')")
+    recipe.wait_until_work_begins()
+    send_task(recipe, "late_tasks", "import_orders.delay('north')")
+    eventually(lambda: re.search("retry: .*NotAcquired", worker.said()), PATIENCE_S)
+    assert not recipe.desk.command("EXISTS", "began")
+    recipe.let_work_end()
+    recipe.wait_until_work_begins()
+    recipe.let_work_end()
+    eventually(lambda: successes_of(worker) == ["done", "done"], PATIENCE_S)
+
+
+@pytest.mark.parametrize(
+    ("call", "result"),
+    [("import_orders.delay('north')", "None"), ("send_newsletter.delay()", "skipped")],
+    ids=["try_lock", "run_once"],
+)
+def test_with_late_acknowledgements_a_killed_celery_task_that_skips_duplicates_skips_itself(
+    recipe, call, result
+):
+    """This is the fault of which the page warns."""
+    recipe.write("tasks.py", "desk.work()")
+    path = recipe.folder / "tasks.py"
+    late = "app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)\n"
+    # With a ttl of an hour, the test does not depend on how soon Celery notices the kill.
+    path.write_text(path.read_text().replace('{shop}")', '{shop}", ttl=3_600_000)') + late)
+    worker = recipe.start("celery -A tasks", "--concurrency=1", "--without-mingle")
+    send_task(recipe, "tasks", call)
+    os.kill(recipe.wait_until_work_begins(), signal.SIGKILL)
+    eventually(lambda: successes_of(worker) == [result], PATIENCE_S)
+    assert not recipe.desk.command("EXISTS", "began")
+
+
 FAILING_TASKS = """
 import os
 from celery import Celery
