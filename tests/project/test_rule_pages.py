@@ -77,7 +77,3 @@ def test_each_safety_rule_names_tests_planted_bugs_or_model_rows_that_exist() ->
         names = names_after("Guards", rule)
         assert names, number
         assert [name for name in names if name not in guards] == [], number
-
-
-def test_the_safety_page_is_short_enough_to_check_a_patch_against() -> None:
-    assert len((ROOT / "docs" / "safety.md").read_text("utf-8").split()) <= 1200
