@@ -528,13 +528,8 @@ def _next_leader(recipe: Recipe, limit_s: float = PATIENCE_S) -> int:
 
 
 def test_a_leader_as_the_task_passes_its_lock_on_at_sigterm_and_outlasts_a_loss(recipe, listener):
-    recipe.write("async_leader.py", LEADER_STEP)
-    _edit(recipe, "async_leader.py", r"asyncio.run.*")
-    _write_service(recipe, "pass")
-    path = recipe.folder / "main.py"
-    service = path.read_text().replace("(import_periodically())", "(lead(client))")
-    path.write_text(f"from async_leader import lead\n{service}")
-    servers = [_serve(recipe, listener, "main:app") for _ in range(3)]
+    recipe.write("background.py", LEADER_STEP)
+    servers = [_serve(recipe, listener, "background:app") for _ in range(3)]
     eventually(lambda: all("Uvicorn running" in each.said() for each in servers), PATIENCE_S)
     pid = _next_leader(recipe)
     leader, standby, successor = sorted(servers, key=lambda each: each.pid != pid)
@@ -544,7 +539,7 @@ def test_a_leader_as_the_task_passes_its_lock_on_at_sigterm_and_outlasts_a_loss(
     assert "Traceback" not in leader.said() + standby.said()
 
     recipe.locks.flush()
-    eventually(lambda: "not leading" in successor.said(), PATIENCE_S)
+    eventually(lambda: re.search("(?s)not leading.*LockLost", successor.said()), PATIENCE_S)
     assert _next_leader(recipe) == successor.pid
     _stop(successor)
     assert not recipe.locks.keys()
