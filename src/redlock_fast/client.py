@@ -565,7 +565,8 @@ class Redlock(_Redlock):
             has 2 s, or all have 1 s if `master_timeout` is set.
         confirm_release: if False, releases do not wait for replies.
         quarantine: deny a vote to a master that may have lost keys, until they would have expired.
-            All clients need it, with the same `max_ttl`; see `enroll`.
+            All clients need it, with the same `max_ttl`; see `enroll`. A restart or a promotion is
+            noticed only if it closes the client's connection, which a proxy may prevent.
         max_ttl: with `quarantine`, the longest ttl that any client uses.
         fence_from_clock: restart lost fencing counters from the time of day. The clients' clocks
             must then differ by less than `max_ttl` minus the duration of the longest attempt.

@@ -5,8 +5,9 @@
 Each master has one counter for all locks, and returns its next value with a grant. The largest
 value is the fencing token. Unless a quorum returned exactly that value, the counters of a quorum of
 granting masters are first raised to it. Two holders' quorums share a master, so the later holder
-gets a larger number. Safety depends on no clock: the time of day is only a hint that helps counters
-agree when many clients use them.
+gets a larger number. The time of day is normally only a hint that helps counters agree when many
+clients use them. The order depends on the clients' clocks only if the counters are restarted, or if
+a master loses its counter again while a restoration is delayed.
 
 A lost counter is restored from the largest value of a quorum of other masters.
 """
