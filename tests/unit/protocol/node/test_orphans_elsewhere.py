@@ -89,3 +89,45 @@ def test_an_orphan_is_doubted_at_once_if_a_server_hides_its_run_id(run_ids):
     engine.start(one_round(EXTEND), T0)
     assert move_to(engine, run_ids[1], 8) == []
     assert lost_ttl_ms(engine) == 1000
+
+
+def test_an_orphan_is_doubted_at_once_if_both_servers_hide_their_run_id():
+    """Another client may have the orphan's ID there, so no CLIENT KILL is sent."""
+    engine = make_engine()
+    move_to(engine, "", 7)
+    engine.start(one_round(EXTEND), T0)
+    assert move_to(engine, "", 8) == []
+    assert lost_ttl_ms(engine) == 1000
+
+
+@pytest.mark.parametrize(("run_ids", "lost_at_ms"), [("a", 10), ("bca", 10), ("aba", 20)])
+def test_a_doubt_dates_from_when_the_client_left_the_server_or_else_from_the_kill(
+    engine, run_ids, lost_at_ms
+):
+    """A lock that was acquired after the client had left cannot be affected."""
+    for step, run_id in enumerate(run_ids, 1):
+        move_to(engine, run_id, 7 + step, now := T0 + 10 * step * MS)
+    receive(engine, 0, b":0\r\n", now)
+    lost_ns = T0 + lost_at_ms * MS
+    ttls_ms = [engine.topology.lost_ttl_ms(b"k", TOKEN, lost_ns + ns) for ns in (0, 1)]
+    assert ttls_ms == [1000, FOREVER]
+
+
+def test_the_orphans_of_other_servers_leave_room_for_those_of_the_current_one(engine):
+    for number in range(8):
+        move_to(engine, f"run {number}", 100 + number)
+        engine.start(one_round(EXTEND), T0)
+    assert move_to(engine, "run 7", 200) == [107]
+    assert lost_ttl_ms(engine) == FOREVER
+
+
+def test_each_kill_reply_is_about_the_next_orphan_of_its_server(engine):
+    move_to(engine, "b", 8)
+    engine.start(one_round(EXTEND, b"on b"), T0)
+    assert move_to(engine, "a", 9) == [7]
+    engine.start(one_round(EXTEND, b"second"), T0)
+    assert move_to(engine, "a", 10) == [7, 9]
+    receive(engine, 0, b":1\r\n:0\r\n", T0)
+    ttls_ms = [engine.topology.lost_ttl_ms(b"k", each, T0) for each in (TOKEN, b"second", b"on b")]
+    assert ttls_ms == [FOREVER, 1000, FOREVER]
+    assert move_to(engine, "a", 11) == []
