@@ -211,3 +211,12 @@ def test_a_large_batch_is_acquired_and_released_despite_one_failed_or_slow_maste
     heal(world)
     world.settle(2000)
     assert world.clean()
+
+
+def test_a_small_batch_never_pauses():
+    """In a busy process, each pause would use up some of the locks' validity."""
+    world = World(3)
+    holds = world.acquire_many([b"a", b"b", b"c"])
+    assert world.run(extend(world.session, holds, 0)) == [True] * 3
+    assert world.run(release_many(world.session, holds, True)) == [True] * 3
+    assert world.pauses == []

@@ -25,6 +25,7 @@ from redlock_fast._locking.batch import release_many
 from redlock_fast._locking.by_token import await_delete
 from redlock_fast._locking.hold import LOST, RELEASED
 from redlock_fast._locking.telemetry import reports_of
+from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.timeouts import Timeouts
 
 
@@ -62,6 +63,35 @@ def test_a_release_stops_waiting_early_only_if_spares_carry_a_quorum_of_its_dele
 
 
 @pytest.mark.case("C16")
+@pytest.mark.parametrize(
+    ("timeouts", "wait_ns", "is_awaited"),
+    [
+        (Timeouts.adaptive(), 0, False),
+        (Timeouts.adaptive(), FOREVER, True),
+        (Timeouts.adaptive().for_each_round(), 0, True),
+    ],
+    ids=["lock", "token", "drop-in"],
+)
+def test_only_a_brief_release_leaves_a_delete_to_a_replaced_connection(
+    timeouts, wait_ns, is_awaited
+):
+    """One master has confirmed the delete, one is down, and one had a silent connection."""
+    world, hold = acquired(ttl_ms=60_000, timeouts=timeouts)
+    _, replaced, down = world.masters
+    replaced.stopped = down.stopped = True
+    replaced.connect_ns, down.up = 600 * MS, False
+    round = world.session.begin_release(hold)
+    round.apply_wait(wait_ns)
+    world.begin(round)
+    world.settle(1)
+    world.cut(2)
+    world.cut(1, "suspect", "another connection answered first")
+    replaced.stopped = False
+    world.engine.finish(round)
+    world.run(await_delete(world.session, round, hold.request.kind))
+    assert world.values() == [None, None if is_awaited else hold.token, hold.token]
+
+
 def test_release_of_an_expired_lock_returns_false_and_keeps_the_new_holders_key() -> None:
     world, hold = acquired(ttl_ms=200)
     world.sleep(300 * MS)

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
-from support.plans import rest_of
+from support.plans import acquire, rest_of, started
 from support.situations import (
     RIVAL,
     acquired,
     away,
     counted,
+    heal,
     slow,
     taken,
 )
 from support.world import (
     MS,
+    OURS,
     World,
+    connection_of,
+    info,
     interrupt,
+    name_of,
 )
 
 from redlock_fast._locking.by_token import await_minority, query, release_token
@@ -26,6 +32,7 @@ from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import Contract, Request
 from redlock_fast._locking.transfer import adopt
+from redlock_fast._protocol.timeouts import Timeouts
 from redlock_fast._protocol.wire.commands import LOCKED, OWNED
 from redlock_fast.errors import NoQuorum
 
@@ -170,6 +177,105 @@ def test_a_chosen_token_is_not_sent_to_a_master_with_an_unconfirmed_delete_of_it
         with pytest.raises(NoQuorum):
             _take_as(world)
         assert world.values() == [None] * 3
+
+
+def test_a_chosen_token_is_not_sent_to_a_master_that_has_not_answered_its_last_delete():
+    """That master lacks the script, so the delete is sent again, and would follow the SET."""
+    world = World(3)
+    first, late = _take_as(world), world.masters[2]
+    late.stopped = True
+    late.known.clear()
+    assert world.release(first)
+    assert _take_as(world)
+    heal(world)
+    assert late.count("SET") == 1
+
+
+def test_a_delete_that_is_refused_just_before_the_query_does_not_end_the_next_lock():
+    world = World(1)
+    (master,) = world.masters
+    first = _take_as(world)
+    master.keys.clear()
+    busy = b"-BUSY running a script\r\n"
+    master.answers["script"] = lambda words: busy if name_of(words) == "release" else None
+    world.engine.clean_up(world.session.begin_release(first))
+    hold = None
+    with suppress(NoQuorum):
+        hold = _take_as(world)
+    heal(world)
+    assert world.values() == [hold and b"chosen"]
+
+
+def _lose_reply_to_set(world, comes_back):
+    """Return the rest of an acquire with a chosen token, whose SET has run without a reply."""
+    (master,) = world.masters
+    plan = acquire_as(world.session, Request(60_000, 0), b"k", b"k", b"chosen")
+    world.run_round(next(plan))
+    assert plan.send(world.now) is None
+    world.begin(round := plan.send(world.now))
+    master.up = comes_back
+    world.cut(0)
+    world.engine.finish(round)
+    assert world.values() == [b"chosen"]
+    return rest_of(plan, world)
+
+
+@pytest.mark.parametrize("servers_decide", [False, True])
+def test_a_chosen_token_whose_set_loses_its_connection_is_tried_again(servers_decide):
+    world = World(1, timeouts=Timeouts.adaptive())
+    world.settings.contract = Contract(servers_decide=servers_decide)
+    world.masters[0].answers["INFO"] = info("run")
+    world.masters[0].answers["CLIENT"] = lambda words: OURS if words[1] == b"KILL" else None
+    world.cut(0)
+    world.engine.want_connections()
+    world.settle(1000)
+    connection_of(world.engine, 0).local = "127.0.0.1:50000"  # so that it can be killed
+    assert world.run(_lose_reply_to_set(world, True)).token == b"chosen"
+    world.settle(1000)
+    assert world.values() == [b"chosen"]
+
+
+@pytest.mark.parametrize(("servers_decide", "left"), [(False, None), (True, b"chosen")])
+def test_a_failed_attempt_is_deleted_after_an_outage_unless_others_may_use_its_token(
+    servers_decide, left
+):
+    world = World(1)
+    world.settings.contract = Contract(servers_decide=servers_decide)
+    with pytest.raises(NoQuorum):
+        world.run(_lose_reply_to_set(world, False))
+    heal(world)
+    assert world.values() == [left]
+
+
+def test_a_drop_ins_failed_attempt_is_deleted_before_the_call_raises():
+    world = World(1, timeouts=Timeouts.adaptive())
+    world.settings.contract = Contract(servers_decide=True)
+    with pytest.raises(NoQuorum, match="a delete of this token may still arrive"):
+        world.run(_lose_reply_to_set(world, True))
+    assert world.values() == [None]
+
+
+def test_a_chosen_token_in_an_outage_blames_no_delete():
+    with pytest.raises(NoQuorum, match="cannot acquire") as raised:
+        _take_as(away(World(3), 0, 1))
+    assert "delete" not in str(raised.value)
+
+
+def test_a_chosen_token_is_not_handed_over_to_a_local_waiter():
+    world = World(1)
+    hold = _take_as(world)
+    waiter = started(acquire(world.session, Request(60_000, 1000 * MS), b"k"))
+    assert world.release(hold)
+    assert world.run(rest_of(waiter, world)).token == world.values()[0] != b"chosen"
+
+
+def test_a_drop_in_acquires_a_free_lock_with_a_chosen_token_and_is_refused_a_held_one():
+    world = World(3)
+    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    assert _take_as(world).token == b"chosen"
+    assert _take_as(world, b"other") is None
+    world.settle()
+    assert world.values() == [b"chosen"] * 3
 
 
 def test_an_interrupted_acquire_with_a_chosen_token_leaves_no_key() -> None:
