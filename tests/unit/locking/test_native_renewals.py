@@ -8,6 +8,7 @@ from support.world import MS, World, name_of
 
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.renewal.extend import extend_one
+from redlock_fast._locking.renewal.repair_plans import repair_key
 from redlock_fast._locking.request import READER, Contract, Request
 from redlock_fast._locking.transfer import adopt, detach
 from redlock_fast._protocol.round.round import Round
@@ -56,6 +57,14 @@ class Renewed:
             self.lose_command(ACQUIRE, TTL)
         elif step == "lost extension":
             self.lose_command(EXTEND, TTL)
+        elif step in ("repair", "repair of the first master"):
+            missing = 1 << self.world.n - 1 if step == "repair" else 1
+            self.world.run(repair_key(self.world.session, self.hold, missing))
+            self.world.settle(10)
+        elif step == "fails an extension":
+            self.world.masters[-1].answers["script"] = b"-ERR failed\r\n"
+            self.follow("extend once")
+            self.world.masters[-1].answers.clear()
         else:
             # A master's reply that follows the quorum's is counted with the next extension.
             for _ in range(2 if step != "extend once" else 1):
@@ -82,6 +91,13 @@ class Renewed:
         ("loses the key, extend", False),
         ("loses the key, extend, extend", True),
         ("loses the key, lost SET, extend, extend", False),
+        # Only a confirmation after its last repair counts, and it counts until the next one.
+        ("extend, loses the key, extend", False),
+        ("extend, loses the key, repair, fails an extension", False),
+        ("loses the key, extend, fails an extension, fails an extension", False),
+        ("loses the key, extend, repair of the first master", False),
+        ("loses the key, extend, extend, repair of the first master", True),
+        ("loses the key, extend, extend, fails an extension, fails an extension", True),
     ],
 )
 def test_a_master_saves_a_lock_only_if_it_must_have_kept_the_key_throughout(history, counts):

@@ -444,3 +444,32 @@ def test_an_error_for_one_lock_of_a_batch_does_not_cut_the_extension_of_another(
         world.run(extend(world.session, [good, bad], 10_000))
     assert raised.value.results == [True, None]
     assert good.deadline_ns > world.now + 9000 * MS
+
+
+def test_an_extension_from_within_another_of_the_same_lock_raises_and_blocks_no_later_one():
+    """A signal handler runs in the thread that it has interrupted."""
+    world, hold = acquired()
+    world.session.driver.caller = lambda: "the main thread"
+    before, after = world.acquire_many([b"before", b"after"])
+    world.session.deadlines.expiry_of(after)
+    outer = started(extend(world.session, [hold], 0))
+    with pytest.raises(RuntimeError, match="from within an extension"):
+        world.run(extend(world.session, [before, hold, after], 0))
+    assert world.run(rest_of(outer, world)) == [True]
+    assert world.run(extend(world.session, [before, hold, after], 0)) == [True] * 3
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_the_extensions_of_one_lock_are_sent_one_at_a_time_in_the_order_of_their_calls(is_batch):
+    world, hold = acquired()
+    first = started(extend_one(world.session, hold, 5000))
+    later = [
+        extend(world.session, [hold], ms) if is_batch else extend_one(world.session, hold, ms)
+        for ms in (4000, 3000)
+    ]
+    turns = [next(plan) for plan in later]
+    assert later[0].send(world.now) is turns[0] is not None, "a needless wake-up starts nothing"
+    for ended, plan in enumerate([first, *later]):
+        assert [turn.notified for turn in turns] == [ended > 0, ended > 1]
+        assert world.run(rest_of(plan, world))
+    assert world.masters[0].pttl(b"k", world.now) == 3000 * MS

@@ -1,10 +1,12 @@
 """A fencing token is granted only if a quorum has stored it, and its lock is valid (rule 17)."""
 
 import pytest
-from support.plans import acquire
+from support.plans import acquire, rest_of
 from support.renewers import MaintenanceThread
+from support.situations import away
 from support.world import FOREIGN, MS, Master, World, info, name_of
 
+from redlock_fast._locking.batch import acquire_many
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.transfer import adopt
 from redlock_fast._protocol.round.rules import FOREVER
@@ -101,3 +103,37 @@ def test_an_adoption_with_another_token_fails_and_one_without_a_fence_needs_no_c
     token = world.acquire().token
     assert world.run(adopt(world.session, request_, "k", b"k", b"0" * 40)) is None
     assert bool(world.run(adopt(world.session, request_, "k", b"k", token)).fence) == request_.fence
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_a_batch_is_granted_only_if_a_quorum_stores_its_fencing_tokens(is_stored):
+    world = with_counters(5, 9, 1)
+    plan = acquire_many(world.session, FENCED, ["a", "b"], [b"a", b"b"])
+    if is_stored:
+        assert [hold.fence for hold in world.run(plan)] == [10, 11]
+        assert sorted(counters_of(world))[1] == 11
+        return
+    for master in world.masters:
+        master.answers["script"] = lambda words: FOREIGN if name_of(words) == "raise" else None
+    with pytest.raises(NoQuorum, match="cannot get a fence"):
+        world.run(plan)
+    assert world.clean()
+
+
+def test_a_skipped_master_gets_the_key_only_once_the_lock_has_its_fencing_token():
+    """The batch has its first lock, and gets the fencing tokens when it has the second too."""
+    world = away(with_counters(5, 5, 5), 2)
+    keeper = MaintenanceThread(world)
+    for i in 0, 1:
+        world.plant(i, b"b", ms=100)
+    keys = [b"k", b"b"]
+    plan = acquire_many(world.session, Request(1000, 1000 * MS, fence=True), keys, keys)
+    world.run_round(next(plan))
+    plan.send(world.now)
+    world.masters[2].up = True
+    keeper.work(350)
+    assert world.engine.topology.ready(world.now) == 0b111
+    assert world.values()[2] is None
+    hold, _ = world.run(rest_of(plan, world))
+    keeper.work(200)
+    assert world.values() == [hold.token] * 3
