@@ -201,6 +201,8 @@ def _released(
     hold: Hold | None
     results = []
     interrupt = None
+    if not confirmed:  # the replies may be from any time until now, also from after a deadline
+        now = session.driver.now()
     for hold in holds:
         try:
             results.append(
@@ -218,7 +220,10 @@ def _released(
 def _release_mixed(
     session: Session, holds: Sequence[Hold | None], confirm: object
 ) -> Plan[list[bool]]:
-    """Release a mix of read locks and exclusive locks, in one round for each kind."""
+    """Release a mix of read locks and exclusive locks, in one round for each kind.
+
+    The read locks count as released only from the second round on.
+    """
     readers = [hold if hold and hold.request.kind.shared else None for hold in holds]
     others = [hold if hold and not hold.request.kind.shared else None for hold in holds]
     try:

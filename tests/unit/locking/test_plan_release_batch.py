@@ -4,7 +4,7 @@ import pytest
 from support.plans import acquire, rest_of
 from support.renewers import MaintenanceThread, NativeThread
 from support.situations import away, heal
-from support.world import World
+from support.world import MS, World
 
 from redlock_fast._locking.batch import release_many
 from redlock_fast._locking.hold import HELD
@@ -103,3 +103,20 @@ def test_a_batch_whose_connection_breaks_waits_until_its_deletes_have_run():
     world.engine.finish(round)
     assert world.run(rest_of(plan, world)) == [True, True]
     assert world.clean()
+
+
+@pytest.mark.parametrize("confirm", [True, False], ids=["interrupted", "unconfirmed"])
+def test_a_batch_that_is_released_in_time_is_not_lost_if_its_deletes_are_late(confirm):
+    world = World(1, patience_ms=60_000)
+    hold = world.acquire()
+    world.sleep(hold.deadline_ns - world.now - 20 * MS)
+    plan = release_many(world.session, [hold], confirm)
+    step = next(plan)
+    world.now += 100 * MS  # the process stalls, and the key expires
+    if confirm:
+        world.run_round(step)
+        plan.close()
+    else:
+        world.sleep(0)
+        assert world.run(rest_of(plan, world)) == [True]
+    assert not hold.reason
