@@ -359,6 +359,15 @@ def test_an_extension_that_is_lost_after_an_ask_redirect_is_in_doubt_at_once():
     assert cluster.lost_ttl_ms() == 1000
 
 
+def test_a_move_causes_no_doubt_about_an_extension_that_was_lost_before_a_restart():
+    cluster = Cluster()
+    cluster.start(EXTEND)
+    cluster.cut(A)
+    cluster.connect(A, "restarted")
+    cluster.move(((0, 4000, (HOST, A)), (4001, 16383, (HOST, B))))
+    assert cluster.lost_ttl_ms() == FOREVER
+
+
 def test_a_move_causes_no_doubt_once_the_commands_before_it_have_their_replies():
     cluster = Cluster()
     cluster.start(ACQUIRE, token=b"earlier")
