@@ -91,8 +91,8 @@ cdef class TaskDriver(Driver):
     """The driver of an asyncio client.
 
     Its coroutines raise `ClosedError` if the client is closed before or meanwhile, and
-    `RuntimeError` on another loop than the client's, while that is still open, or in a child that a
-    signal handler has forked meanwhile.
+    `RuntimeError` on another loop than the client's, while that is still open. `drive` also raises
+    it in a child that a signal handler has forked meanwhile.
     """
 
     deleting = False    # always: the event loop retries deletes, not the maintenance thread

@@ -8,7 +8,6 @@ With asyncio, the event loop reads the sockets. Otherwise one waiting thread rea
 message usually wakes only one thread. A lost message only costs time, because waiters also poll.
 """
 
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from weakref import ref
@@ -218,6 +217,8 @@ cdef class Subscriber:
         engine = Engine(masters, self.client.timeouts, draw_jitter)
         engine.topology.resolve = partial(ask, pools=self.lookup_pools, wake=ref(self))
         reactor = Reactor(engine)
+        if self.closed:     # meanwhile, by another thread or by a fork
+            return False
         try:
             reactor.sockets.open(True)
         except OSError:
@@ -247,8 +248,10 @@ cdef class Subscriber:
         if watcher is not None:
             watcher.stop()
         if loop is not None and self.reactor is not None:
-            with suppress(OSError):     # no thread can be started; waiters also poll
+            try:        # not `suppress`, where a signal handler could fork and so clear `reactor`
                 self.watcher = Watcher(self.reactor.sockets, loop, self.poll)
+            except OSError:
+                pass    # no thread can be started; waiters also poll
 
     def check_idle(self):
         """From `idle_ns` on, end the subscriptions, and disconnect unless waits recur."""

@@ -1,23 +1,26 @@
 """A signal handler can fork between any two steps of a call. The child sends nothing (rule 8).
 
-A handler runs only within Python code. So these tests fork wherever a function of `_locking` is
-entered or left, which a profile function reports. Each child goes on with the call, then exits.
+A handler runs only within Python code. So these tests fork wherever such a function is entered or
+left, which a profile function reports. Each child goes on with the call, then exits.
 """
 
+import contextlib
+import dataclasses
 import inspect
 import os
 import signal
 import sys
 import traceback
-from contextlib import contextmanager
 
 import pytest
 from support.facades import HANG_S
-from support.helpers import HOUR, all_have, descriptors, eventually
+from support.helpers import HOUR, all_have, ask, descriptors, eventually
 
 import redlock_fast._locking
 
 LOCKING = os.path.dirname(redlock_fast._locking.__file__)
+# The plans, and the Python code that compiled modules call on their way.
+FILES = LOCKING, contextlib.__file__, dataclasses.__file__
 
 
 class Forks:
@@ -32,6 +35,7 @@ class Forks:
         self.ends = [f" to ('127.0.0.1', {port})" for port in masters.ports]
         self.pipe = None  # in a child: to its parent
         self.known = {}  # in a child: the sockets that it began with
+        self.has_begun = False
         self.reports = []
 
     def start(self, function, *args, **options):
@@ -51,9 +55,9 @@ class Forks:
     def call(self, function, *args, **options):
         return self.start(function, *args, **options).result(HANG_S)
 
-    @contextmanager
+    @contextlib.contextmanager
     def _forking(self):
-        report = ""
+        report, self.has_begun = "", False
         sys.setprofile(self._fork)
         try:
             yield
@@ -71,8 +75,11 @@ class Forks:
                 os._exit(0)
 
     def _fork(self, frame, event, _):
-        if event not in ("call", "return") or not frame.f_code.co_filename.startswith(LOCKING):
+        # Before its first plan, a call has not chosen its connections, so a child may use its own.
+        files = FILES if self.has_begun else LOCKING
+        if event.startswith("c_") or not frame.f_code.co_filename.startswith(files):
             return
+        self.has_begun = True
         reader, writer = os.pipe()
         if not (pid := os.fork()):
             sys.setprofile(None)
@@ -100,10 +107,10 @@ def test_a_child_does_not_delete_the_keys_of_a_group_that_waits(api, masters, fo
 
     def body():
         if forks.pipe is None:
-            assert sum(each.command("EXISTS", "a") for each in masters) >= 2
+            assert sum(ask(each, "EXISTS", "a") for each in masters) >= 2
 
     block = forks.start(api.within, client.lock_all(["a", "b"], HOUR, wait=HOUR), body)
-    eventually(lambda: masters[0].command("PUBSUB", "NUMSUB", "b:released")[1])
+    eventually(lambda: ask(masters[0], "PUBSUB", "NUMSUB", "b:released")[1])
     api.call(blocker.release)
     block.result(HANG_S)
 
