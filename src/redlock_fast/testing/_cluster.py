@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import socket
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -62,6 +64,7 @@ class LocalCluster(Deployment):
             raise ValueError("local cluster: expected 1 or more primaries and 0 or more replicas")
         super().__init__(args, password, server)
         self._shards = primaries
+        self._failovers: list[tuple[LocalMaster, LocalMaster, float]] = []  # old, new, and when
         self.nodes = self._group(primaries * (1 + replicas))
 
     @property
@@ -115,6 +118,9 @@ class LocalCluster(Deployment):
     ) -> LocalMaster:
         """Promote a replica in this lock name's shard, and return it once all nodes agree.
 
+        Redis, and Valkey before 8.1, cannot repeat an election at once. There, a third failover of
+        one shard first waits until 8 s have passed since the first.
+
         Args:
             name: any lock name of the shard.
             how: "forced" is `CLUSTER FAILOVER`, which loses no write. After "crash" the old primary
@@ -128,6 +134,9 @@ class LocalCluster(Deployment):
         replicas = [n for n in responsive(self.nodes) if n.command("ROLE")[2] == old.port]
         if not replicas:
             raise RuntimeError("failover: the primary has no replica")
+        for replaced, promoted, when in self._failovers:
+            if replaced is old or promoted in replicas:
+                time.sleep(max(0, when + _election_pause_s(old, self._args) - time.monotonic()))
         if how == "forced":
             replicas[0].command("CLUSTER", "FAILOVER")
         elif how == "crash":
@@ -139,7 +148,9 @@ class LocalCluster(Deployment):
             lambda: all(self._owner(node, slot) is not old for node in responsive(self.nodes)),
         )
         wait_until("the Cluster to be ready", self._is_ready)
-        return self.primary_of(name)
+        new = self.primary_of(name)
+        self._failovers.append((old, new, time.monotonic()))
+        return new
 
     def heal(self) -> None:
         """Resume or restart all servers, and wait until they agree on the slots."""
@@ -191,6 +202,21 @@ class LocalCluster(Deployment):
 
 def _info(node: LocalMaster) -> dict[bytes, bytes]:
     return dict(line.split(b":", 1) for line in node.command("CLUSTER", "INFO").split())
+
+
+def _election_pause_s(node: LocalMaster, args: Sequence[str]) -> float:
+    """How long a shard must wait before it repeats an election.
+
+    A replica starts one election in four node timeouts, and the voters replace a primary once in
+    two. A failover that is requested sooner times out, and is not retried. Valkey 8.1 has lifted
+    both limits (valkey-io/valkey#1274 and #1305).
+    """
+    valkey = re.search(rb"valkey_version:(\d+)\.(\d+)", node.command("INFO", "server"))
+    if valkey and (int(valkey[1]), int(valkey[2])) >= (8, 1):
+        return 0
+    command_line = " ".join(map(str, [*_ARGS, *args]))
+    *_, timeout_ms = re.findall(r"--cluster-node-timeout (\d+)", command_line)
+    return 4 * max(int(timeout_ms), 1000) / 1000
 
 
 def _free_ports(count: int) -> list[int]:
