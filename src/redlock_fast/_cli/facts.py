@@ -20,6 +20,7 @@ import redis
 
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast._cli.connections import keywords_of, peer_certificate
+from redlock_fast._cli.default_user import REPLAYED, dry_runs, may_write_some_names
 from redlock_fast._cli.discovery import Server, primaries
 from redlock_fast._cli.error_texts import cause_of
 from redlock_fast._cli.queries import ask, each
@@ -42,16 +43,8 @@ from redlock_fast.errors import Report
 # after their command.
 MARKERS = "markers"
 MARKER_ACCESS = "marker access"
-# The writes of locks as the AOF has them, without their key. Each is tested for the default user.
-REPLAYED: dict[str, tuple[Any, ...]] = {
-    "replayed set": ("SET", "doctor"),
-    "replayed pexpireat": ("PEXPIREAT", 1),
-    "replayed zadd": ("ZADD", 1, "doctor"),
-    "replayed del": ("DEL",),
-}
-DEFAULT_USER = "default user"  # the name for the rules of that user
 # How servers word a refusal for a key or a channel. They check the command itself before that.
-INACCESSIBLE = re.compile(r"permissions to access .*(key|channel)")
+_INACCESSIBLE = re.compile(r"permissions to access .*(key|channel)")
 _KEY_MS = 1_000
 _ROUND_TRIPS = 5
 _CLUSTER_COMMANDS = (
@@ -83,6 +76,8 @@ class Master:
         round_trip_ms: the shortest of several round trips.
         ahead_s, error_s: how far its clock is ahead of ours, and the margin of error.
         needs_password: whether it rejects unauthenticated clients.
+        default_writes_some: whether the default user may write any lock. None: unknown; it is
+            only asked if there is no prefix, and that user may not write the test key.
         certificate_s: how long its certificate is still valid; None: no TLS, or not checked.
         primary: for a replica, the server that it can replace; else None.
         unlisted_replicas: it has replicas, but no seed lists them, so they were not asked.
@@ -103,6 +98,7 @@ class Master:
     ahead_s: float = 0.0
     error_s: float = 0.0
     needs_password: bool = True
+    default_writes_some: bool | None = None
     certificate_s: float | None = None
     primary: Master | None = None
     unlisted_replicas: bool = False
@@ -207,7 +203,7 @@ def _examine(
     for (name, *_), reply in zip(commands, replies, strict=True):
         if isinstance(reply, redis.exceptions.NoPermissionError):
             forbidden.add(name)
-            if INACCESSIBLE.search(str(reply)):
+            if _INACCESSIBLE.search(str(reply)):
                 inaccessible.add(name)
         elif isinstance(reply, Exception):
             if str(reply).lower().startswith("unknown"):
@@ -217,6 +213,7 @@ def _examine(
         else:
             answers[name] = reply
     round_trip_s, ahead_s = min(times)
+    needs_names = not prefix and any(answers.get(name, "OK") != "OK" for name in REPLAYED)
     return Master(
         options,
         configured,
@@ -231,6 +228,7 @@ def _examine(
         ahead_s=ahead_s,
         error_s=round_trip_s / 2,
         needs_password=_needs_password(keywords),
+        default_writes_some=_default_writes_some(keywords) if needs_names else None,
         certificate_s=_certificate_s(options),
     )
 
@@ -285,11 +283,7 @@ def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
         *([("client|setname", "CLIENT SETNAME", client_name)] if client_name else []),
         ("publish", "PUBLISH", key.encode() + CHANNEL, ""),
         *(("config|get", "CONFIG GET", name) for name in _CONFIG),
-        *(
-            (name, "ACL", "DRYRUN", "default", command, key, *arguments)
-            for name, (command, *arguments) in REPLAYED.items()
-        ),
-        (DEFAULT_USER, "ACL", "GETUSER", "default"),  # two words, to bypass redis-py's parser
+        *((name, *words) for name, words in dry_runs(key).items()),
         ("pubsub|numsub", "PUBSUB NUMSUB", "__sentinel__:hello"),
         ("slowlog|get", "SLOWLOG", "GET", 128),  # two words, to bypass redis-py's bytes-only parser
         ("unsubscribe", "UNSUBSCRIBE", key.encode() + CHANNEL),
@@ -321,6 +315,12 @@ def _needs_password(keywords: dict[str, Any]) -> bool:
     except (redis.RedisError, OSError):
         return True
     return False
+
+
+def _default_writes_some(keywords: dict[str, Any]) -> bool | None:
+    with suppress(redis.RedisError, OSError), disconnecting(Client(**keywords)) as client:
+        return may_write_some_names(client)
+    return None
 
 
 def _certificate_s(options: MasterOptions) -> float | None:

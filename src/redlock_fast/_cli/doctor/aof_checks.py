@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 
+from redlock_fast._cli.default_user import REPLAYED
 from redlock_fast._cli.doctor.registry import DANGER, NOTE, Case, register
-from redlock_fast._cli.facts import DEFAULT_USER, INACCESSIBLE, REPLAYED
 
 # The ranges of affected versions, each from its first to the first with the fix
 # (redis/redis#14545, valkey-io/valkey#3984). A branch without a known fix counts as affected.
@@ -21,7 +21,6 @@ _VALKEY = (
     ((9, 0, 0), (9, 0, 6)),
     ((9, 1, 0), (9, 1, 2)),
 )
-_WRITABLE_PATTERN = re.compile(r"(?<!%R)~")  # in ACL rules: ~, %W~ or %RW~
 
 DISABLE_DEFAULT_USER = (
     "give every application a user with a password, and only then disable the default user with "
@@ -41,23 +40,15 @@ def depends_on_default_user(case: Case) -> bool:
     return any(first <= version < fixed for first, fixed in (_VALKEY if valkey else _REDIS))
 
 
-def _refusals(case: Case) -> list[str]:
-    """The server's reasons why a restart would drop writes to the test key."""
-    replies = [str(case.master.answers.get(name, "OK")) for name in REPLAYED]
-    return [reply for reply in replies if reply != "OK" and depends_on_default_user(case)]
-
-
-def _needs_prefix(case: Case) -> bool:
-    """Whether only the test key's name was refused, while the locks may have permitted names."""
-    refusals, rules = _refusals(case), case.master.answers.get(DEFAULT_USER, "")
-    if case.master.prefix or not refusals or not all(map(INACCESSIBLE.search, refusals)):
-        return False
-    return _WRITABLE_PATTERN.search(str(rules)) is not None
+def _drops_test_key(case: Case) -> bool:
+    """Whether a restart would drop writes to the test key."""
+    is_refused = any(case.master.answers.get(name, "OK") != "OK" for name in REPLAYED)
+    return is_refused and depends_on_default_user(case)
 
 
 def _remedy(case: Case) -> str:
     remedy = f"{DISABLE_DEFAULT_USER}, also in the ACL file\nor install a version with the fix"
-    if not case.master.prefix and DEFAULT_USER not in case.master.answers:
+    if not case.master.prefix and case.master.default_writes_some is None:
         remedy += "\nor pass --prefix if the default user may write only the names of your locks"
     return remedy
 
@@ -70,7 +61,7 @@ def _remedy(case: Case) -> str:
     page="One server in production",
 )
 def _aof_replay(case: Case) -> str:
-    if _refusals(case) and not _needs_prefix(case):
+    if _drops_test_key(case) and not case.master.default_writes_some:
         return "this version loads its AOF as the default user, who may not write locks"
     return ""
 
@@ -83,6 +74,6 @@ def _aof_replay(case: Case) -> str:
     page="One server in production",
 )
 def _aof_prefix(case: Case) -> str:
-    if _needs_prefix(case):
+    if _drops_test_key(case) and case.master.default_writes_some:
         return "this version loads its AOF as the default user, who may not write all names"
     return ""
