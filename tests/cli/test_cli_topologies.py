@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from support.command_line import PROGRAM, cli
-from support.helpers import eventually
+from support.helpers import HOUR, eventually
 
 from redlock_fast.testing import LocalCluster, LocalSentinel
 
@@ -107,6 +107,41 @@ def test_doctor_warns_of_a_replica_that_has_lost_its_link(cli, sharded):
         replica.command("CONFIG", "SET", "masterauth", "tulip")
         eventually(lambda: is_online(replica), 20)
         assert set(findings(cli, servers.url)) == {"failover"}
+
+
+def test_doctor_warns_of_a_listed_replica_that_is_a_primary(cli):
+    with LocalSentinel(args=GOOD) as servers:
+        primary, replica = servers.nodes
+        replica.command("ACL", "SETUSER", "default", "-slaveof")  # the Sentinels would demote it
+        replica.command("REPLICAOF", "NO", "ONE")
+        status, found, _ = cli([servers.url], "doctor", "--json", "--ignore", "failover")
+        assert status == 1
+        assert [(f["check"], f["masters"]) for f in found] == [
+            ("second-primary", [replica.address])
+        ]
+        replica.command("REPLICAOF", "127.0.0.1", primary.port)
+        eventually(lambda: is_online(replica), 20)
+        assert set(findings(cli, servers.url)) == {"failover"}
+
+
+def test_a_new_primary_that_a_sentinel_still_lists_as_a_replica_is_no_second_primary(cli):
+    def listed():
+        rows = sentinel.command("SENTINEL", "REPLICAS", servers.service)
+        fields = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
+        return {int(row[b"port"]): row[b"slave-priority"] for row in fields}
+
+    with LocalSentinel(2, 1, args=GOOD) as servers:
+        (old, new, slow), (sentinel,) = servers.nodes, servers.sentinels
+        # The failover ends only when this replica follows the new primary.
+        slow.command("CONFIG", "SET", "replica-priority", 0)
+        slow.command("ACL", "SETUSER", "default", "-slaveof")
+        eventually(lambda: listed()[slow.port] == b"0", 20)
+        for limit in "failover-timeout", "down-after-milliseconds":
+            sentinel.command("SENTINEL", "SET", servers.service, limit, HOUR)
+        assert servers.failover() is new
+        old.command("REPLICAOF", "127.0.0.1", new.port)
+        assert findings(cli, servers.url).keys() <= {"failover"}
+        assert new.port in listed()
 
 
 def test_doctor_warns_of_a_clusters_replica_that_has_never_had_a_link(cli):

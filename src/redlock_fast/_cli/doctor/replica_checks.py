@@ -27,3 +27,20 @@ def _replica_access(case: Case) -> str:
 def _replica_link(case: Case) -> str:
     is_down = case.master.primary and case.info.get("master_link_status") == "down"
     return "a replica has no link to its primary" if is_down else ""
+
+
+@register(
+    WARNING,
+    "It receives no locks, and grants the held ones again to clients that still use it.",
+    "if it is still reported after 20 s, stop the one that most Sentinels or nodes do not name as "
+    "the primary, and read their logs; an old password or certificate can keep them from "
+    "demoting it",
+    "Writes that only that server has are lost when it becomes a replica.",
+    page="Sentinel and Cluster",
+)
+def _second_primary(case: Case) -> str:
+    named = case.master.primary.info if case.master.primary else {}
+    both = case.info.get("role") == named.get("role") == "master"
+    # Until its failover has ended, a Sentinel lists the new primary among the replicas too.
+    is_other = case.info.get("run_id") != named.get("run_id")
+    return "a server that is listed as a replica is a primary too" if both and is_other else ""
