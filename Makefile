@@ -239,6 +239,7 @@ UNSANITIZED := -k 'not (test_gevent.py or test_greenlets_do_not_share or (gevent
 UNSANITIZED += --ignore tests/integration/process/test_no_memory.py
 # These test the manual with frameworks that `setup` does not install.
 UNSANITIZED += --ignore tests/project/test_web_services.py --ignore tests/project/test_testing_guide.py
+UNSANITIZED += --ignore tests/project/test_pages_together.py
 # AddressSanitizer must find the C++ runtime when it starts, or it aborts at greenlet's exceptions.
 ASAN_LIBRARIES = $$(gcc -print-file-name=libasan.so):$$(gcc -print-file-name=libstdc++.so)
 SANITIZED = ($(or $(MARKS),not (slow or twin)))

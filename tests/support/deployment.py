@@ -115,10 +115,10 @@ class Machine:
             else:
                 self.shell(text)
 
-    def spawn(self, *command):
-        stack = self.site.stack
-        process = stack.enter_context(subprocess.Popen(command, env=self.env, cwd=self.root))
-        stack.callback(process.kill)
+    def spawn(self, *command, pass_fds=()):
+        process = subprocess.Popen(command, env=self.env, cwd=self.root, pass_fds=pass_fds)
+        self.site.stack.enter_context(process)
+        self.site.stack.callback(process.kill)
         return process
 
     def command(self, *words, port=None):

@@ -74,12 +74,7 @@ def follow_the_steps_for_a_stuck_lock(site, app):
         return site.client.shell(f"{export}; {command}")
 
     listed = re.findall(r"(?m)^(\S+): held", step(LIST[0]))
-    assert {f"lock:{name}" for name in listed} == {
-        *NAMES,
-        "lock:import",
-        "lock:prices",
-        "lock:claim",
-    }
+    assert set(listed) == {*NAMES, "lock:import", "lock:prices", "lock:claim"}
     (pid,) = re.findall(r"owner .*:(\d+)\n", step(STATUS[0]))
     assert int(pid) == app.pid
     step(KILL[1].removeprefix("$ ").replace("4711", pid))
@@ -130,7 +125,7 @@ def test_three_servers_keep_their_locks_through_a_rolling_restart_and_crashes(
     tmp_path, restart_limit
 ):
     def all_are_ready():
-        report = site.client.shell("redlock-fast masters --config /etc/locks/admin.toml")
+        report = site.client.shell(re.search("`(redlock-fast masters .*?)`", steps)[1])
         return report.count(" ready ") == 3
 
     steps = section("maintenance", "Restarting several servers")

@@ -26,7 +26,7 @@ WORKER = """
 import sys, threading
 from redlock_fast import Redlock
 
-with Redlock(sys.argv[1], owner=True, prefix="lock:").lock("import:north", int(sys.argv[2])):
+with Redlock(sys.argv[1], owner=True).lock("lock:import:north", int(sys.argv[2])):
     print("working", flush=True)
     threading.Event().wait()
 """
@@ -56,7 +56,7 @@ def hang(server):
 
 @pytest.fixture
 def shell(server, tmp_path):
-    (tmp_path / "locks.toml").write_text(f'masters = "{server.url}"\nprefix = "lock:"')
+    (tmp_path / "locks.toml").write_text(f'masters = "{server.url}"')
     write_redis_cli(tmp_path, server.port)
     path = os.pathsep.join([str(tmp_path), str(Path(sys.executable).parent), os.environ["PATH"]])
     env = {"PATH": path, "REDLOCK_CONFIG": str(tmp_path / "locks.toml"), "REDLOCK_MASTERS": ""}
@@ -74,11 +74,11 @@ def shape(output):
 
 def test_the_documented_commands_find_and_kill_a_hung_holder(hang, shell, server, make_client):
     worker = hang(3000)
-    client = make_client([server], prefix="lock:")
-    assert make_client([server], prefix="lock:", owner=True).acquire("report:monday", HOUR)
+    client = make_client([server])
+    assert make_client([server], owner=True).acquire("lock:report:monday", HOUR)
     assert shape(shell(LIST[0])) == shape(LIST[1])
     with ThreadPoolExecutor() as pool:
-        waiter = pool.submit(client.acquire, "import:north", 10_000, wait=timedelta(minutes=1))
+        waiter = pool.submit(client.acquire, "lock:import:north", 10_000, wait=timedelta(minutes=1))
         status = eventually(lambda: re.match("(?s).* waiting.*", shell(STATUS[0])), 30)[0]
         assert shape(status) == shape(STATUS[1].partition("$ ")[0])
         host, pid = re.search(r"owner (.*):(\d+)\n", status).groups()
@@ -95,10 +95,10 @@ def test_the_documented_command_releases_the_lock_of_a_hung_holder(
     hang, shell, server, make_client
 ):
     worker = hang(3_600_000)
-    client = make_client([server], prefix="lock:")
-    assert client.holder("import:north").owner.endswith(f":{worker.pid}")
+    client = make_client([server])
+    assert client.holder("lock:import:north").owner.endswith(f":{worker.pid}")
     shell(RELEASE[0])
-    assert client.acquire("import:north", 10_000, wait=0)
+    assert client.acquire("lock:import:north", 10_000, wait=0)
     assert worker.poll() is None
 
 
@@ -119,7 +119,7 @@ def test_status_tells_a_renewed_lock_from_an_abandoned_and_a_busy_one(
 
     worker.send_signal(signal.SIGSTOP)
     eventually(lambda: (status().get("ms") or 0) < seen[0]["ms"] / 2, 15)
-    assert make_client([server], prefix="lock:").acquire("import:north", HOUR, wait=20_000)
+    assert make_client([server]).acquire("lock:import:north", HOUR, wait=20_000)
     assert status()["token"] != token
 
 
@@ -132,21 +132,21 @@ def test_kill_9_ends_a_stopped_holder_but_does_not_free_its_lock(hang, shell, se
 
 
 def test_a_released_claim_can_be_claimed_again(shell, server, make_client):
-    client = make_client([server], prefix="lock:")
-    assert make_client([server], prefix="lock:").acquire("report:monday", HOUR)
-    assert not client.acquire("report:monday", HOUR)
-    shell(RELEASE[0].replace("import:north", "report:monday"))
-    assert client.acquire("report:monday", HOUR)
+    client = make_client([server])
+    assert make_client([server]).acquire("lock:report:monday", HOUR)
+    assert not client.acquire("lock:report:monday", HOUR)
+    shell(RELEASE[0].replace("lock:import:north", "lock:report:monday"))
+    assert client.acquire("lock:report:monday", HOUR)
 
 
 def test_a_permit_is_released_by_its_name_and_its_holder_learns_that_only_later(
     shell, server, make_client
 ):
-    holder, other = (make_client([server], prefix="lock:") for _ in range(2))
+    holder, other = (make_client([server]) for _ in range(2))
     block = ExitStack()
-    permit = block.enter_context(holder.semaphore("export", 1, ttl=HOUR))
-    shell(RELEASE[0].replace("import:north", "export:permit:0"))
-    with other.semaphore("export", 1):
+    permit = block.enter_context(holder.semaphore("lock:export", 1, ttl=HOUR))
+    shell(RELEASE[0].replace("lock:import:north", "lock:export:permit:0"))
+    with other.semaphore("lock:export", 1):
         assert permit.held
     with pytest.raises(LockLost) as caught:
         block.close()
@@ -157,10 +157,12 @@ def test_a_permit_is_released_by_its_name_and_its_holder_learns_that_only_later(
     "lock_class", [redis.lock.Lock, redis_lock.Lock], ids=["original", "drop-in"]
 )
 def test_a_lock_without_a_ttl_is_not_listed_and_is_released_by_its_whole_key(
-    shell, server, monkeypatch, lock_class
+    shell, server, monkeypatch, tmp_path, lock_class
 ):
+    with (tmp_path / "locks.toml").open("a") as settings:
+        settings.write('\nprefix = "lock:"')
     monkeypatch.setattr(redis_lock.Lock, "default_timeout", None)
-    release = re.sub("(lock:)?import:north", "job", RELEASE[0])
+    release = RELEASE[0].replace("lock:import:north", "job")
     with redis.Redis(port=server.port) as connection:
         assert lock_class(connection, "job").acquire()
     assert "job" not in shell("redlock-fast list --prefix ''")
