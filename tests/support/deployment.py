@@ -88,7 +88,8 @@ class Machine:
     def placed(self, text):
         text = text.replace("6379", str(self.site.port)).replace("10.0.0.", self.site.subnet)
         text = text.replace("own-address", self.address)
-        return re.sub("/etc/|/var/", lambda match: f"{self.root}{match[0]}", text)
+        text = text.replace("admin-password", self.site.admin_password)
+        return re.sub(r"(?<!\.\.)/(etc|var)/", lambda match: f"{self.root}{match[0]}", text)
 
     def run(self, command):
         words = ["sh", "-ec", self.placed(command)]
@@ -124,17 +125,18 @@ class Machine:
     def command(self, *words, port=None):
         """Send one command to this machine's server, as the pages' administrator."""
         port = port or self.site.port
-        if port not in self._clients:  # kept, because polling with new TLS contexts takes a core
-            self._clients[port] = redis.Redis.from_url(
-                f"rediss://admin:admin-password@{self.address}:{port}",
+        url = f"rediss://admin:{self.site.admin_password}@{self.address}:{port}"
+        if url not in self._clients:  # kept, because polling with new TLS contexts takes a core
+            self._clients[url] = redis.Redis.from_url(
+                url,
                 ssl_ca_certs=str(self.site.client.root / "etc/locks/ca.pem"),
                 decode_responses=True,
                 retry=Retry(NoBackoff(), 1),
                 retry_on_error=[redis.ConnectionError],
                 **RESP2,
             )
-            self.site.stack.callback(self._clients[port].connection_pool.disconnect)
-        return self._clients[port].execute_command(*words)
+            self.site.stack.callback(self._clients[url].connection_pool.disconnect)
+        return self._clients[url].execute_command(*words)
 
     def start(self):
         def has_loaded():
@@ -160,6 +162,7 @@ class Site:
     def __init__(self, root, stack, program, size, subnet, port):
         self.root, self.stack, self.program = root, stack, program
         self.subnet, self.port = subnet, port
+        self.admin_password = "admin-password"
         self.client = Machine(self, "client")
         self.servers = [Machine(self, f"server-{n}", f"{subnet}{n}") for n in range(1, size + 1)]
         for machine in self.servers:

@@ -334,10 +334,11 @@ def is_paused(server):
 @pytest.mark.parametrize(
     ("fault", "message"),
     [
-        ("missing replica", "not begun: expected 2 replicas"),
-        ("no link", "not begun: expected 1 replicas"),
-        ("stopped replica", "not begun: expected 1 replicas"),
-        ("hung Sentinel", "not begun: a Sentinel does not reply"),
+        ("missing replica", "not begun: {sentinel}: expected 2 replicas"),
+        ("no link", "not begun: {replica}: it has no link to the primary"),
+        ("stopped replica", "not begun: {replica}: Error"),
+        ("hung Sentinel", "not begun: {sentinel}: Timeout"),
+        ("stalled Sentinel", "not begun: {sentinel}: it is in TILT mode"),
         ("behind", "no failover: a replica is behind"),
         ("refused", "no failover: NOGOODSLAVE"),
     ],
@@ -363,6 +364,11 @@ def test_the_failover_script_gives_up_and_leaves_the_primary_writable(make_proxy
             new.kill()
         elif fault == "hung Sentinel":
             group.sentinels[0].pause()
+        elif fault == "stalled Sentinel":
+            group.sentinels[0].pause()
+            time.sleep(2.5)  # TILT mode begins after a stall of 2 s
+            group.sentinels[0].resume()
+            eventually(lambda: b"sentinel_tilt:1" in group.sentinels[0].command("INFO"))
         elif fault == "behind":
             link = make_proxy(old)
             new.command("REPLICAOF", "127.0.0.1", link.port)
@@ -370,6 +376,8 @@ def test_the_failover_script_gives_up_and_leaves_the_primary_writable(make_proxy
             eventually(lambda: new.command("EXISTS", "witness"), 15)
             link.down.delay_ms = HOUR
             old.command("SET", "job", 1)
+        sentinel, replica = (("127.0.0.1", each.port) for each in (group.sentinels[0], new))
+        message = message.format(sentinel=sentinel, replica=replica)
         with failover_script(group, 2 if fault == "missing replica" else 1) as script:
             assert script.communicate(timeout=30)[1].startswith(message)
         assert script.returncode == 1

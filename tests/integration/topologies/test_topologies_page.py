@@ -1,4 +1,7 @@
-"""Deploys the blocks of docs/operations/topologies.md, and fails over as maintenance.md says."""
+"""Deploys the blocks of docs/operations/topologies.md, and maintains them as maintenance.md says.
+
+A server that has missed a new certificate or password shows it only in the later failovers.
+"""
 
 import re
 import shutil
@@ -10,6 +13,7 @@ import pytest
 import redis
 from support.deployment import NAMES, blocks, checks_in, contest, section, several_machines
 from support.helpers import eventually
+from support.rotations import change_certificates, change_the_password
 
 from redlock_fast.compat.redis_lock import Lock
 
@@ -84,7 +88,7 @@ def crash(locks, primary, replicas):
     return successor
 
 
-def test_a_sentinel_set_keeps_its_locks_through_two_planned_failovers_and_a_crash(
+def test_a_sentinel_set_keeps_its_locks_through_rotations_two_planned_failovers_and_a_crash(
     tmp_path, restart_limit
 ):
     def listed(machine, kind):
@@ -99,6 +103,21 @@ def test_a_sentinel_set_keeps_its_locks_through_two_planned_failovers_and_a_cras
         with suppress(redis.ConnectionError):
             return sum(map(is_online, site.servers)) == 2 and all(map(knows_all, site.servers))
 
+    def start_sentinel(machine):
+        def replies():
+            with suppress(redis.ConnectionError):
+                return machine.command("PING", port=sentinel_port)
+
+        running[machine] = machine.spawn(site.program, *machine.placed(start).split())
+        eventually(replies, 20)
+
+    def restart_sentinels():
+        for machine in site.servers:
+            running[machine].terminate()
+            running[machine].wait(20)
+            start_sentinel(machine)
+
+    running = {}
     replicaof, *files, export = blocks("topologies", "Sentinel")
     (start,) = re.findall("`redis-server (.*?)`", section("topologies", "Sentinel"))
     script, failover = blocks("maintenance", "A planned Sentinel failover")
@@ -109,7 +128,7 @@ def test_a_sentinel_set_keeps_its_locks_through_two_planned_failovers_and_a_cras
             machine.follow(*files, *[replicaof] * (machine is not primary))
             machine.start()
         for machine in site.servers:
-            machine.spawn(site.program, *machine.placed(start).split())
+            start_sentinel(machine)
         eventually(has_settled, SETTLING_S)
         restart_limit()
         connect(site, export)
@@ -121,12 +140,23 @@ def test_a_sentinel_set_keeps_its_locks_through_two_planned_failovers_and_a_cras
         check_a_drop_in(group.master_for("service"))
         site.client.follow(script)
         with contest(site.urls) as locks:
-            for _ in range(2):
+            restart_limit()
+            change_certificates(site, [site.port, sentinel_port], restart_sentinels)
+            change_the_password(site, [site.port, sentinel_port])
+            restart_sentinels()  # their open connections would hide an old password
+            locks.check([primary])
+            eventually(has_settled, SETTLING_S)
+            connect(site, export)
+            check_with_doctor(site)
+            for runs_doctor in True, False:
                 restart_limit()
                 old = primary
                 site.client.follow(failover)
                 (primary,) = filter(is_primary, site.servers)
                 assert primary is not old
+                if runs_doctor:  # it may also find replicas that are still synchronizing
+                    report = site.client.run("redlock-fast doctor --config /etc/locks/admin.toml")
+                    assert checks_in(report.stdout) & {"failover", "second-primary"} == {"failover"}
                 old.stop(signal.SIGTERM)
                 old.start()
                 assert not is_primary(old)
@@ -138,7 +168,7 @@ def test_a_sentinel_set_keeps_its_locks_through_two_planned_failovers_and_a_cras
             locks.check([primary])
 
 
-def test_a_cluster_keeps_its_locks_through_two_planned_failovers_and_a_crash(
+def test_a_cluster_keeps_its_locks_through_rotations_two_planned_failovers_and_a_crash(
     tmp_path, restart_limit
 ):
     def shard_of(name):
@@ -173,6 +203,11 @@ def test_a_cluster_keeps_its_locks_through_two_planned_failovers_and_a_crash(
         check_a_drop_in(redis.RedisCluster(witness.address, site.port, **login_of(site)))
         with contest(site.urls) as locks:
             eventually(has_settled, SETTLING_S)
+            check_with_doctor(site)
+            restart_limit()
+            change_certificates(site, [site.port])
+            change_the_password(site, [site.port])
+            connect(site, export)
             check_with_doctor(site)
             primary, replica = shard_of(NAMES[-1])
             witness = next(
