@@ -143,9 +143,12 @@ class LocalCluster(Deployment):
             old.kill()
         else:
             old.pause()
+        # A node that first hears of the old primary's demotion has no owner for the slot meanwhile.
         wait_until(
             "a new primary",
-            lambda: all(self._owner(node, slot) is not old for node in responsive(self.nodes)),
+            lambda: all(
+                _owners_port(node, slot) not in (old.port, None) for node in responsive(self.nodes)
+            ),
         )
         wait_until("the Cluster to be ready", self._is_ready)
         new = self.primary_of(name)
@@ -182,10 +185,9 @@ class LocalCluster(Deployment):
         return int(responsive(self.nodes)[0].command("CLUSTER", "KEYSLOT", name))
 
     def _owner(self, asked: LocalMaster, slot: int) -> LocalMaster:
-        for first, last, primary, *_ in asked.command("CLUSTER", "SLOTS"):
-            if first <= slot <= last:
-                return self.nodes[self.nodes.ports.index(primary[1])]
-        raise RuntimeError(f"slot {slot} has no owner")
+        if (port := _owners_port(asked, slot)) is None:
+            raise RuntimeError(f"slot {slot} has no owner")
+        return self.nodes[self.nodes.ports.index(port)]
 
     def _is_ready(self) -> bool:
         """Whether all responsive nodes are ok, and agree on a slot table that lists them all."""
@@ -202,6 +204,13 @@ class LocalCluster(Deployment):
 
 def _info(node: LocalMaster) -> dict[bytes, bytes]:
     return dict(line.split(b":", 1) for line in node.command("CLUSTER", "INFO").split())
+
+
+def _owners_port(asked: LocalMaster, slot: int) -> int | None:
+    for first, last, primary, *_ in asked.command("CLUSTER", "SLOTS"):
+        if first <= slot <= last:
+            return int(primary[1])
+    return None
 
 
 def _election_pause_s(node: LocalMaster, args: Sequence[str]) -> float:
