@@ -2,13 +2,15 @@
 
 import re
 from contextlib import ExitStack, suppress
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import redis
 from support.command_line import cli
 from support.helpers import eventually
-from support.redis_7_0 import chosen_or_redis_7_0
+from support.redis_7_0 import chosen_or_redis_7_0, redis_7_0
+from tools.servers.run import version_of
 
 from redlock_fast import LockLost, Redlock
 from redlock_fast._cli.doctor.aof_checks import depends_on_default_user
@@ -25,7 +27,7 @@ SETTINGS = "--appendonly yes --appendfsync always --maxmemory 256mb"
 def start(tmp_path):
     """Starts a server whose default user has these rules. Returns it, and its admin's URL."""
 
-    def start(default, *args):
+    def start(default, *args, program=None):
         users = tmp_path / "users.acl"
         users.write_text(
             f"user default {default}\n"
@@ -33,11 +35,19 @@ def start(tmp_path):
             "user app on >tulip ~* &* +@all -acl\n"
         )
         args = [*SETTINGS.split(), "--aclfile", str(users), *args]
-        (server,) = stack.enter_context(LocalMasters(1, server=chosen_or_redis_7_0(), args=args))
+        program = program or chosen_or_redis_7_0()
+        (server,) = stack.enter_context(LocalMasters(1, server=program, args=args))
         return server, server.url.replace("//", "//admin:tulip@")
 
     with ExitStack() as stack:
         yield start
+
+
+@pytest.fixture
+def start_7(start):
+    """Like `start`, for rules that Redis 6.2 rejects: selectors, `%R~` and denied subcommands."""
+    is_too_old = version_of(chosen_or_redis_7_0()).startswith("6.")
+    return partial(start, program=redis_7_0()) if is_too_old else start
 
 
 def findings(cli, url, *words, file=""):
@@ -92,9 +102,9 @@ def test_the_danger_is_reported_exactly_if_a_restart_loses_a_lock(cli, start, de
         ("off", "aof-replay"),
     ],
 )
-def test_without_a_prefix_it_is_a_danger_only_if_no_name_is_safe(cli, start, default, check):
-    is_affected = "aof-replay" in findings(cli, start("off")[1])
-    _, url = start(default)
+def test_without_a_prefix_it_is_a_danger_only_if_no_name_is_safe(cli, start_7, default, check):
+    is_affected = "aof-replay" in findings(cli, start_7("off")[1])
+    _, url = start_7(default)
     found = findings(cli, url)
     assert found.keys() == {"one-server", *[check] * is_affected}
     if is_affected and check == "aof-prefix":
@@ -104,8 +114,8 @@ def test_without_a_prefix_it_is_a_danger_only_if_no_name_is_safe(cli, start, def
         assert "aof-replay" in findings(cli, url, "--prefix", "lock:")
 
 
-def test_the_danger_stays_if_the_default_users_rules_cannot_be_read(cli, start):
-    _, url = start("off +@all")
+def test_the_danger_stays_if_the_default_users_rules_cannot_be_read(cli, start_7):
+    _, url = start_7("off +@all")
     is_affected = "aof-replay" in findings(cli, url)
     with redis.from_url(url) as admin:
         admin.execute_command("ACL", "SETUSER", admin.acl_whoami(), "-acl|getuser")
