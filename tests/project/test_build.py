@@ -232,6 +232,28 @@ def test_a_changed_file_is_rebuilt_although_its_time_is_old(name, tmp_path):
 
 
 @pytest.mark.extra
+def test_a_changed_pxd_rebuilds_the_modules_that_cimport_it_from_its_package(tmp_path):
+    users = {
+        "plain.pyx": "from redlock_fast cimport used\nx = used.VALUE",
+        "renamed.pyx": "from redlock_fast cimport (\n    other,\n    used as u,\n)\nx = u.VALUE",
+        "relative.pyx": "from . cimport used\nx = used.VALUE",
+        "python.py": "from cython.cimports.redlock_fast import used\nx = used.VALUE",
+        "including.pyx": 'include "part.pxi"',
+        "indirect.pyx": "from redlock_fast cimport middle\nx = middle.value()",
+    }
+    files = {f"{Path(name).stem}.pxd": "" for name in users} | users
+    files |= dict.fromkeys(("__init__.py", "other.pxd", "unrelated.pxd", "unrelated.pyx"), "")
+    files["part.pxi"] = users["plain.pyx"]
+    files["middle.pxd"] = "from redlock_fast cimport used\ncdef inline value(): return used.VALUE"
+    clone = Clone(tmp_path)
+    before = clone.check_out(files | {"used.pxd": "cdef enum:\n    VALUE = 1"}).build("editable")
+    after = clone.check_out(files | {"used.pxd": "cdef enum:\n    VALUE = 2"}).build("editable")
+    changed = {name.partition(".")[0] for name in differing(before, after)}
+    assert changed == {"used", *(Path(name).stem for name in users)}
+    assert f"C: compiled {len(users)} of {len(users)} modules" in clone.output
+
+
+@pytest.mark.extra
 @pytest.mark.parametrize("is_spoiled", [False, True])
 def test_a_release_with_an_earlier_setup_py_can_be_built_again(is_spoiled, tmp_path):
     clone = Clone(tmp_path)
@@ -291,6 +313,28 @@ def test_a_packager_can_build_once_and_then_skip_the_build(tmp_path):
         done = clone.python("setup.py", *words, "--skip-build", REDLOCK_DEBUG="1")
         assert (done.returncode, "C: compiled" in done.stdout) == (0, False)
     assert [*tmp_path.glob("root/**/client.*.so")]
+
+
+@pytest.mark.extra
+def test_a_wheel_leaves_a_packagers_build_for_a_later_install(tmp_path):
+    clone = Clone(tmp_path).check_out(LATER)
+    for words in "build", "bdist_wheel", "install --skip-build --root root":
+        done = clone.python("setup.py", *words.split())
+        assert done.returncode == 0, done.stdout
+    assert [*tmp_path.glob("root/**/client.*.so")]
+    assert [*tmp_path.glob("root/**/plain.py")]
+    assert len([*tmp_path.glob("build/lib*")]) == 1  # packagers find the build by such a pattern
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("first", ["build", "build_ext", "build_ext --inplace"])
+def test_one_command_can_build_and_then_make_a_wheel(first, tmp_path):
+    clone = Clone(tmp_path).check_out(LATER)
+    done = clone.python("setup.py", *first.split(), "bdist_wheel")
+    assert done.returncode == 0, done.stdout
+    with zipfile.ZipFile(next(tmp_path.glob("dist/*.whl"))) as wheel:
+        files = {name: wheel.read(name) for name in wheel.namelist()}
+    assert differing(files, clone.build("wheel")) == []
 
 
 @pytest.mark.extra
