@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from support.helpers import run_script
+from support.helpers import needs_gevent, run_script
 
 pytestmark = [pytest.mark.extra, pytest.mark.case("C112")]
 
@@ -56,6 +56,66 @@ if "thread" not in options:  # green threads can then share a lock object
         assert count(lambda: (lock.acquire, lock.release)) == 10
 """
 
+# `spawn_n` starts bare greenlets, which eventlet's `threading` does not tell apart.
+SPAWN_N = """
+from eventlet.event import Event
+from redlock_fast.compat import pottery, python_redis_lock, redlock
+client = redis.Redis.from_url(urls[0])
+
+def in_green_thread(first, then=lambda: None):
+    result, go, end = Event(), Event(), Event()
+    def body():
+        result.send(first())
+        go.wait()
+        try:
+            then()
+        except (pottery.ReleaseUnlockedLock, python_redis_lock.NotAcquired):
+            pass
+        end.send()
+    eventlet.spawn_n(body)
+    return result.wait(), lambda: (go.send(), end.wait())
+
+lock = redlock.ReentrantRedLock("res", [client], retry_times=0)
+print([in_green_thread(lambda: lock.acquire() and lock.acquire())[0] for _ in range(2)])
+
+for shared in (
+    redlock.RedLock("res", [client]),
+    pottery.Redlock(key="res", masters={client}),
+    python_redis_lock.Lock(client, "res", 100),
+):
+    client.flushall()
+    _, let_the_loser_release = in_green_thread(shared.acquire, shared.release)
+    client.flushall()
+    in_green_thread(shared.acquire)
+    let_the_loser_release()
+    print(len(client.keys("*res")) - client.exists("lock-signal:res"))
+"""
+
+# The first green thread sleeps in its block, so the second one must wait for it.
+WAITING = """
+from redlock_fast.compat.redis_lock import Lock
+client, events = redis.Redis.from_url(urls[0]), []
+
+def job(_):
+    with Lock(client, "res", 5):
+        events.append("in")
+        time.sleep(0.05)
+        events.append("out")
+
+list(eventlet.GreenPool().imap(job, range(2)))
+print(*events)
+"""
+
+WITH_GEVENT = """
+import gevent.monkey
+gevent.monkey.patch_all()
+import sys, eventlet, redis
+eventlet.monkey_patch(time=True)
+from redlock_fast.compat import path_of
+from redlock_fast.compat.redis_lock import Lock
+print(path_of(Lock(redis.Redis.from_url(sys.argv[1]), "res", 5)).fast)
+"""
+
 ASYNCIO = """
 import types
 for kind in SINGLE + SEVERAL:
@@ -80,6 +140,23 @@ def test_green_threads_exclude_each_other_with_each_sync_drop_in(masters, option
     assert all(
         master.command("EXISTS", "res", "lock:res", "redlock:res") == 0 for master in masters
     )
+
+
+@pytest.mark.parametrize("options", [{}, {"thread": False}, {"time": True}], ids=str)
+def test_green_threads_from_spawn_n_are_different_callers_of_a_shared_lock_object(masters, options):
+    done = run_script(START + SPAWN_N, str(options), "False", masters[0].url)
+    assert done.stdout.splitlines() == ["[True, False]", "1", "1", "1"], done.stderr
+
+
+def test_a_waiter_lets_the_holder_run_if_only_time_is_patched(masters):
+    done = run_script(START + WAITING, str({"time": True}), "False", masters[0].url)
+    assert done.stdout.split() == ["in", "out", "in", "out"], done.stderr
+
+
+@needs_gevent
+def test_a_gevent_program_keeps_the_fast_path_if_eventlet_patches_only_time(masters):
+    done = run_script(WITH_GEVENT, masters[0].url)
+    assert done.stdout.split() == ["True"], done.stderr
 
 
 def test_the_asyncio_drop_ins_keep_the_fast_path(masters):

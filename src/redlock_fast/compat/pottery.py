@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -33,6 +32,7 @@ import redis
 
 from redlock_fast._api.decorator import wrapped, wrapped_coroutine
 from redlock_fast._config.values import trimmed
+from redlock_fast.compat._shared.current_lock import current_thread
 from redlock_fast.compat._shared.fast_path.fast import Fast, FastByLoop
 from redlock_fast.compat._shared.several_servers.direct_redlock import AsyncDirect, Direct
 from redlock_fast.compat._shared.several_servers.pottery_base import (
@@ -172,7 +172,7 @@ class Redlock(BaseLock):
 
     @staticmethod
     def _rf_caller() -> object:
-        return threading.current_thread()
+        return current_thread()
 
     def acquire(
         self,

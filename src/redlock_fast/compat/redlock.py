@@ -24,7 +24,6 @@ from contextvars import ContextVar
 from functools import partial
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
-from threading import current_thread
 from typing import Any
 from weakref import ref
 
@@ -39,7 +38,7 @@ from redlock_fast._protocol.scripts import RELEASE
 from redlock_fast._protocol.scripts.loader import Loader
 from redlock_fast.compat._shared.backend import Grant, Granted, Name, Token
 from redlock_fast.compat._shared.commands import run_script, set_if_free
-from redlock_fast.compat._shared.current_lock import Taken, is_live, token_of
+from redlock_fast.compat._shared.current_lock import Taken, current_thread, is_live, token_of
 from redlock_fast.compat._shared.fast_path.eligibility import is_overridden
 from redlock_fast.compat._shared.fast_path.fast import Fast
 from redlock_fast.compat._shared.fast_path.pools import independent, shared, why_not_plain

@@ -3,17 +3,32 @@
 
 from __future__ import annotations
 
+import sys
+import threading
 from typing import TypeAlias, TypeGuard
 from weakref import WeakSet, ref
 
 from redlock_fast._api.lock import BaseLock
 from redlock_fast.compat._shared.backend import Granted, Token
 from redlock_fast.compat._shared.fast_path import main_api
+from redlock_fast.compat._shared.fast_path.eligibility import check_eventlet
 
-__all__ = ["Holding", "Taken", "is_live", "token_of"]
+__all__ = ["Holding", "Taken", "current_thread", "is_live", "token_of"]
 
 # An acquired lock, a bare token (after a release, or assigned by the program), or None.
 Holding: TypeAlias = Granted | Token | None
+
+
+def current_thread() -> object:
+    """Return the running thread or, under eventlet, green thread.
+
+    eventlet's patch of `threading` gives one object to all green threads that `spawn_n` starts.
+    """
+    if check_eventlet():
+        green = sys.modules["greenlet"].getcurrent()
+        if green.parent is not None:
+            return green
+    return threading.current_thread()
 
 
 def is_live(held: object) -> TypeGuard[main_api.Lock]:

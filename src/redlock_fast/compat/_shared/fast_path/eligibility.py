@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from types import FunctionType, MethodType
 from typing import Any
 
+from redlock_fast._platform.parking import gevent_support
 from redlock_fast.compat._shared.paths import TRACED
 
 __all__ = [
@@ -129,11 +130,15 @@ def _check_class(kind: type, methods: tuple[Any, ...]) -> str:
 def check_eventlet() -> str:
     """Return a reason if eventlet has patched the process, or "".
 
-    The fast client for threads cannot yield to eventlet's hub while it waits.
+    The fast client for threads cannot yield to eventlet's hub while it waits. A patch of only
+    `time` does not count beside gevent's patch, because eventlet's `sleep` would stop gevent's hub.
     """
     patcher = _modules.get("eventlet.patcher")
     is_patched = None if patcher is None else getattr(patcher, "is_monkey_patched", None)
-    if is_patched is not None and (is_patched("socket") or is_patched("thread")):
+    if is_patched is None:
+        return ""
+    sleeps_in_hub = is_patched("time") and not gevent_support()
+    if sleeps_in_hub or is_patched("socket") or is_patched("thread"):
         return "eventlet has patched the process"
     return ""
 
