@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import json
+import math
 import os
 import select
 import shutil
@@ -41,6 +42,8 @@ _TERM_TIMEOUT_NS = 5_000_000_000
 _MAX_POLL_NS = 1_000_000_000
 # The longest pause before SIGKILL is sent again to any surviving descendants.
 _KILL_NS = 100_000_000
+# How long SIGKILL is repeated before a message is written, although some descendants survive it.
+_SILENT_NS = 1_000_000_000
 
 
 class CommandGuard:
@@ -148,13 +151,19 @@ class CommandGuard:
         if not self._wait_for_descendants(term_ns):
             left = descendants()
             send_signals(left, signal.SIGTERM, signal.SIGCONT)
-            if self.code is not None and left:
-                say(f"processes that the command has left running are ended: {len(left)}")
+            are_leftovers = self.code is not None and bool(left)
             self._wait_for_descendants(term_ns + patience_ns)
-            while not self._wait_for_descendants(0):
-                send_signals(descendants(), signal.SIGKILL)
-                self._pause(_KILL_NS)
+            self._kill_descendants(now_ns() + _SILENT_NS)
+            if are_leftovers:  # only after SIGKILL, because a write to stderr may block
+                say(f"processes that the command has left running are ended: {len(left)}")
+            self._kill_descendants(math.inf)
         return ended
+
+    def _kill_descendants(self, until_ns: float) -> None:
+        """Repeat SIGKILL until all descendants have exited, or until `until_ns`."""
+        while not self._wait_for_descendants(0) and now_ns() < until_ns:
+            send_signals(descendants(), signal.SIGKILL)
+            self._pause(_KILL_NS)
 
     def _wait_for_descendants(self, until_ns: int) -> bool:
         """Wait for all descendants to exit. Return False at `until_ns`, or if our parent dies."""

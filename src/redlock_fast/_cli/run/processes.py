@@ -53,7 +53,7 @@ def descendants(others: Collection[int] = ()) -> list[int]:
     """Return the IDs of this process's descendants.
 
     Some may be missing if their parents end meanwhile, but never all: an orphan is our own child.
-    Those of other users are missing where /proc hides them.
+    Of those that /proc hides, only children that we may signal are found.
 
     Args:
         others: children to exclude, together with their descendants.
@@ -66,9 +66,24 @@ def descendants(others: Collection[int] = ()) -> list[int]:
                 with open(f"/proc/{name}/stat", "rb") as file:
                     fields = file.read().rpartition(b")")[2].split()
                 children[int(fields[1])].append(int(name))
-    found = [pid for pid in children[os.getpid()] if pid not in others]
+    own = {*children[os.getpid()], *_children_to_signal()}
+    found = [pid for pid in own if pid not in others]
     for pid in found:  # breadth first: the list grows during the loop
         found += children[pid]
+    return found
+
+
+def _children_to_signal() -> list[int]:
+    """Return the children that we may signal, even those that `hidepid` hides.
+
+    It hides a process of our own user that is not dumpable, such as a program with the setgid bit.
+    """
+    found = []
+    with suppress(OSError):  # not every kernel has this file
+        for pid in map(int, Path(f"/proc/self/task/{os.getpid()}/children").read_bytes().split()):
+            with suppress(OSError):
+                os.kill(pid, 0)
+                found.append(pid)
     return found
 
 
