@@ -258,7 +258,8 @@ def test_get_lock_lets_another_manager_extend_and_release_a_lock(
             assert found.valid
             assert min(pttls_of(masters, "res")) > 50_000  # `get_lock` leaves the ttl unchanged
             await found.extend()
-            await soon(lambda: max(pttls_of(masters, "res")) <= 10_000)
+            assert 50 < found.lock_timeout <= 60
+            assert min(pttls_of(masters, "res")) > 50_000
             await found.release()
             assert not found.valid
             await soon(lambda: are_clean(masters))

@@ -28,6 +28,8 @@ MORE = {
     # A query first shows which servers have run all earlier deletes of the token (rule 3).
     ("aioredlock", "chosen", "acquire"),
     ("aioredlock", "chosen", "refused"),
+    # The check of the identifier does not tell how long another manager's lock has left.
+    ("aioredlock", "plain", "get_lock, by token"),
     # An adoption proves that the drop-in's own connection sees the key; see test_chosen_tokens.py.
     *[
         (drop_in, form, "acquire")
@@ -138,6 +140,7 @@ def calls(subject, heir, form, master):
     if form is plain and isinstance(subject, Aioredlock):
         assert subject.acquire()
         yield "get_lock", lambda: subject.call(subject.lock.get_lock, "res", subject.held.id)
+        yield "get_lock, by token", lambda: heir.call(heir.lock.get_lock, "res", subject.held.id)
         yield "get_active_locks", lambda: subject.call(subject.lock.get_active_locks)
         subject.release()
     assert not master.command("EXISTS", subject.key)

@@ -16,6 +16,7 @@ docs/guides/migrating/aioredlock.md.
 from __future__ import annotations
 
 import logging
+import math
 import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -115,6 +116,8 @@ class Lock:
         resource: its name.
         lock_timeout: the ttl in seconds; None: the lock is renewed.
     """
+
+    _rf_is_fetched = False  # whether `get_lock` has made it, so another manager may change its ttl
 
     def __init__(
         self,
@@ -297,6 +300,7 @@ class Aioredlock(DropIn):
             lock_timeout: the ttl in seconds; None: the lock is renewed until it is released.
             lock_identifier: the lock's token; None: a random one. A lock that is held with
                 this identifier is taken over, and extended. So one process at a time may use it.
+                If this manager renews that lock, it goes on doing so.
 
         Raises:
             LockAcquiringError: it is already held.
@@ -308,24 +312,31 @@ class Aioredlock(DropIn):
             self._rf_apply_retries()
         with _failures():
             if lock_identifier:
-                lock = await self._rf_lock_as(resource, lock_identifier, ttl)
+                lock = await self._rf_lock_as(resource, lock_identifier, lock_timeout)
             else:
                 lock = self._rf_keep(resource, await self._rf_client.acquire(resource, ttl))
         if lock is None:
             raise LockAcquiringError(f"lock {shown(resource)} is already held")
-        lock.lock_timeout = lock_timeout
+        if lock.lock_timeout is not None:  # otherwise an earlier caller relies on the renewal
+            lock.lock_timeout = lock_timeout
         lock._rf_may_recur = bool(lock_identifier)
-        if lock_timeout is None:
+        lock._rf_is_fetched = False
+        if lock.lock_timeout is None:
             with _failures():
                 self._rf_client.start_renewal(lock._rf_held, on_lost=_report)
             keep_alive.keep(lock._rf_held, was_permanent=False)
         return lock
 
-    async def _rf_lock_as(self, resource: str, identifier: str, ttl: Milliseconds) -> Lock | None:
+    async def _rf_lock_as(
+        self, resource: str, identifier: str, seconds: float | None
+    ) -> Lock | None:
         """Acquire or extend the lock with this identifier. None if another identifier holds it."""
         while True:
             lock = self._rf_known(resource, identifier)
-            if lock is not None and await self._rf_client.extend(lock._rf_held, ttl):
+            ttl = new_ttl = self._rf_ttl(seconds)
+            if lock is not None and lock.lock_timeout is None:  # its renewals will keep the new ttl
+                new_ttl = self._rf_ttl(max(seconds or 0, self.internal_lock_timeout))
+            if lock is not None and await self._rf_client.extend(lock._rf_held, new_ttl):
                 self._rf_client.stop_renewal(lock._rf_held)
                 keep_alive.forget(lock._rf_held)
                 return lock
@@ -426,7 +437,8 @@ class Aioredlock(DropIn):
     async def get_lock(self, resource: str, lock_identifier: str) -> Lock:
         """Return the lock that is held with this identifier, by any process.
 
-        It can be released and extended. Its remaining time is unknown until it is extended.
+        It can be released and extended. For another manager's lock, `lock_timeout` is the time
+        that it has left, but at least `internal_lock_timeout`.
 
         Raises:
             LockAcquiringError: it is not held with this identifier.
@@ -435,8 +447,26 @@ class Aioredlock(DropIn):
         with _failures():
             if not await self._rf_client.owned_as(resource, lock_identifier.encode()):
                 raise LockAcquiringError(f"lock {shown(resource)} is not held with this identifier")
-        known = self._rf_known(resource, lock_identifier)
-        return known or Lock(self, resource, lock_identifier, self.internal_lock_timeout, True)
+        lock = self._rf_known(resource, lock_identifier)
+        if lock is None:
+            lock = Lock(self, resource, lock_identifier, valid=True)
+            lock._rf_is_fetched = True
+        if lock._rf_is_fetched:
+            # `extend` sets the ttl to `lock_timeout`, which must not shorten the holder's lock.
+            ms = await self._rf_remaining_ms(resource, lock_identifier)
+            lock.lock_timeout = max(ms / 1000, self.internal_lock_timeout)
+        return lock
+
+    async def _rf_remaining_ms(self, resource: str, identifier: str) -> float:
+        """Return the time that a lock has left; 0 if it has no ttl, or the servers do not tell."""
+        client, ms = self._rf_client, None
+        # An ACL, a proxy or a server that imitates Redis may refuse only this query.
+        with suppress(NoQuorum):
+            if isinstance(client, AsyncDirect):
+                ms = await client.remaining_as(resource, identifier, ttl_ms=0)
+            elif holder := await client.holder(resource):
+                ms = holder.remaining
+        return 0 if ms is None or ms == math.inf else ms
 
     async def get_active_locks(self) -> list[Lock]:
         """Return the locks that this manager has acquired and still holds."""

@@ -83,10 +83,6 @@ class Direct:
         """Acquire a lock: a `Grant`, or None if it is taken. `wait` (ms) overrides `retries`."""
         return self._run(self._acquire(name, None, ttl, wait))
 
-    def acquire_as(self, name: Name, token: bytes, ttl: Milliseconds) -> Any:
-        """Acquire a lock with a chosen token, or extend it if it already has that token."""
-        return self._run(self._acquire(name, token.decode(), ttl, None))
-
     def extend_as(self, name: Name, token: Token, ttl: Milliseconds) -> Any:
         """Set the ttl of the lock that has this token. Returns a `Grant`, or None."""
         return self._run(self._extend(name, token, ttl))
@@ -119,7 +115,7 @@ class Direct:
             try:
                 grant = (yield from self._extend(name, token, ttl)) if token else None
                 if not grant:
-                    grant = yield from self._attempt(name, token or draw_tokens(1)[0].decode(), ttl)
+                    grant = yield from self._attempt(name, token, ttl)
                 if grant or last:
                     return grant
             except ClientErrors:
@@ -128,11 +124,17 @@ class Direct:
             retries -= 1
             yield self._sleep(max(min(self._pause(), end - time.monotonic()), 0))
 
-    def _attempt(self, name: Name, token: Token, ttl: Milliseconds) -> Steps[Grant | None]:
+    def _attempt(self, name: Name, chosen: str | None, ttl: Milliseconds) -> Steps[Grant | None]:
+        token = chosen or draw_tokens(1)[0].decode()
         ms = arguments.ttl_ms(ttl, self._drift_factor)
         deadline_ns = self._deadline_ns(ms)
         try:
-            granted = yield self._vote(set_if_free, name, token, ms)
+            replies = yield self._ask(set_if_free, name, token, ms)
+            if chosen and not self._agree(replies):
+                # A key that has refused the SET may have this token, and another task may rely on
+                # it. A script could do both steps, but a proxy may refuse to load a further one.
+                replies = yield self._ask_others(replies, self._script, "extend", name, token, ms)
+            granted = self._agree(replies)
         except GeneratorExit:
             raise
         except BaseException:
@@ -141,8 +143,17 @@ class Direct:
         grant = Grant(name, token, ttl, deadline_ns)
         if granted and grant.validity:
             return grant
-        yield self._ask(self._clean_up, name, token)
+        if chosen:  # a server that lacked the token may since have granted it to another task
+            lacks_token = [reply in (0, -1) for reply in replies]
+            yield self._ask_others(lacks_token, self._clean_up, name, token)
+        else:
+            yield self._ask(self._clean_up, name, token)
         return None
+
+    def _ask_others(self, known: list[Any], call: Call, *args: Any) -> Any:
+        """Ask the servers whose entry in `known` is false. A true entry counts as the reply."""
+        by_server = dict(zip(map(id, self.servers), known, strict=True))
+        return self._ask(lambda server: by_server[id(server)] or call(server, *args))
 
     def _clean_up(self, server: Any, name: Name, token: Token) -> Any:
         try:
@@ -207,7 +218,15 @@ class Direct:
 
 
 class AsyncDirect(Direct):
-    """The asyncio `Direct`: asks all servers concurrently, and waits for every reply."""
+    """The asyncio `Direct`, which asks all servers concurrently.
+
+    Only a renewal ends at a quorum. Other calls wait for every reply, and get the replies in the
+    order of the servers, which an attempt with a chosen token needs.
+    """
+
+    def acquire_as(self, name: Name, token: bytes, ttl: Milliseconds) -> Any:
+        """Acquire a lock with a chosen token, or extend it if it already has that token."""
+        return self._run(self._acquire(name, token.decode(), ttl, None))
 
     async def extend(self, grant: Grant, ttl: Milliseconds) -> bool:
         """Reset a grant's ttl. Return False if the lock is lost."""
@@ -231,6 +250,11 @@ class AsyncDirect(Direct):
 
     def start_renewal(self, grant: Grant, *, on_lost: Callable[[Any, str], object]) -> None:
         """Extend a grant in a task, until it is released or lost."""
+        calls: set[asyncio.Task[Any]] = set()
+
+        def cancel_calls(renewal: object) -> None:
+            for call in calls:
+                call.cancel()
 
         def may_go_on() -> bool:
             # Past the deadline, only a single server's key proves that the lock was never lost.
@@ -245,7 +269,7 @@ class AsyncDirect(Direct):
                 ms = arguments.ttl_ms(ttl, self._drift_factor)
                 deadline_ns = self._deadline_ns(ms)
                 with suppress(ClientErrors):
-                    if not await self._vote(self._script, "renew", grant.resource, grant.token, ms):
+                    if not await self._renew_once(grant, ms, calls):
                         break
                     if grant.ttl == ttl and may_go_on():
                         grant.deadline_ns = deadline_ns
@@ -255,6 +279,34 @@ class AsyncDirect(Direct):
 
         self.stop_renewal(grant)
         grant.renewal = asyncio.create_task(renew())
+        grant.renewal.add_done_callback(cancel_calls)
+
+    async def _renew_once(self, grant: Grant, ms: int, calls: set[asyncio.Task[Any]]) -> bool:
+        """Renew a grant on all servers, and return as soon as a quorum has confirmed that.
+
+        A client may retry a dead server for seconds. The unfinished calls go on, and are in `calls`
+        meanwhile, so that a slow server keeps its key.
+        """
+
+        async def renew_on(server: Any) -> Any:
+            args = "renew", grant.resource, grant.token, ms
+            try:
+                # With a shorter limit, a server that is slow to reconnect would never be renewed.
+                async with asyncio.timeout(ms / 1000):
+                    return await _async_reply(self._script, server, args)
+            except TimeoutError as error:
+                return error
+
+        started = [asyncio.create_task(renew_on(server)) for server in self.servers]
+        for call in started:
+            calls.add(call)
+            call.add_done_callback(calls.discard)
+        replies = []
+        for reply in asyncio.as_completed(started):
+            replies.append(await reply)
+            if sum(map(_is_yes, replies)) >= self.quorum:
+                break
+        return self._agree(replies)
 
     @staticmethod
     def stop_renewal(grant: Grant) -> None:
@@ -272,22 +324,25 @@ class AsyncDirect(Direct):
         return self._agree(await self._ask(call, *args))
 
     async def _ask(self, call: Call, *args: Any) -> Any:
-        async def ask(server: Any) -> Any:
-            try:
-                reply = call(server, *args)
-                # pottery's `synchronize` may pass sync clients for a coroutine function.
-                return await reply if inspect.isawaitable(reply) else reply
-            except Exception as error:  # noqa: BLE001 - raised once all servers have replied
-                return error
-
         if len(self.servers) == 1:  # avoid the cost of a task
-            replies = [await ask(self.servers[0])]
+            replies = [await _async_reply(call, self.servers[0], args)]
         else:
-            replies = await asyncio.gather(*map(ask, self.servers), return_exceptions=True)
+            calls = [_async_reply(call, server, args) for server in self.servers]
+            replies = await asyncio.gather(*calls, return_exceptions=True)
         for reply in replies:
             if isinstance(reply, BaseException) and not is_server_error(reply):
                 raise reply
         return replies
+
+
+async def _async_reply(call: Call, server: Any, args: tuple[Any, ...]) -> Any:
+    """Run `call` on one server. Return its reply, or the error that it raised."""
+    try:
+        reply = call(server, *args)
+        # pottery's `synchronize` may pass sync clients for a coroutine function.
+        return await reply if inspect.isawaitable(reply) else reply
+    except Exception as error:  # noqa: BLE001 - the other servers' replies are still needed
+        return error
 
 
 def _reply(call: Call, server: Any, args: tuple[Any, ...]) -> Any:
