@@ -249,6 +249,22 @@ def test_a_second_call_with_a_timeout_does_not_end_the_renewal(masters, run, is_
     run(main())
 
 
+@both_paths
+@pytest.mark.parametrize("timeouts", [(None, 60), (60, None), (60, None, 60)], ids=str)
+def test_calls_at_once_share_one_renewed_lock_and_delete_no_key(masters, run, is_fast, timeouts):
+    async def main():
+        async with manager_of(masters, is_fast) as manager:
+            await manager.lock("connects", 60)
+            await soon(lambda: all(values_of(masters, "connects")))
+            refresh_stats(masters)
+            locks = await asyncio.gather(*[manager.lock("res", s, "worker") for s in timeouts])
+            assert not any("del" in calls_of(master) for master in masters)
+            assert all(lock is locks[0] for lock in locks)
+            assert (locks[0].valid, locks[0].lock_timeout) == (True, None)
+
+    run(main())
+
+
 @pytest.mark.parametrize("count", [1, 3])
 def test_an_attempt_shares_the_key_that_another_manager_has_just_set(masters, run, count):
     async def main():

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
+from redlock_fast._locking.by_token import hold_with
 from redlock_fast._locking.hold import Hold, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum, shown, unusable
-from redlock_fast._locking.transfer import adopt
+from redlock_fast._locking.transfer import MAX_ATTEMPTS, adopt
 from redlock_fast._locking.waiting.contend import give_up
 from redlock_fast._protocol.round.round import Round, single_round
 from redlock_fast._protocol.round.rules import FOREVER, STRAY_NS, YES, is_quorum
@@ -47,7 +48,9 @@ def _acquire_as(
     engine = session.engine
     call = session.call(request.wait_ns)
     make = partial(single_round, OWNED, engine.n, key, token, -1, ALL_MASTERS)
+    attempt, skips = (key, token), 0
     while True:
+        earlier = hold_with(session, key, token)
         first = yield from call.run(make)
         now = session.driver.now()
         if engine.n > 1:  # wait one more round trip, so that slower masters get the key too
@@ -64,14 +67,22 @@ def _acquire_as(
                 raise unusable(engine, first, f"cannot acquire lock {shown(name)}: {why}", name)
             raise no_quorum(engine, first, "cannot acquire", name)
         round = None
+        has_newer_lock = hold_with(session, key, token) not in (None, earlier)
+        is_raced = has_newer_lock or attempt in session.chosen_attempts
         if first.verdict(0) == YES:
             if adopted := (yield from adopt(session, request, name, key, token, settled)):
                 return adopted
+        elif is_raced and skips < MAX_ATTEMPTS:  # the other call's event loop may have stopped
+            # Another call has sent a SET with this token. Ours would be refused, and its delete
+            # would remove that call's keys. The next query shows whether to adopt them.
+            skips += 1
+            continue
         else:
             round = single_round(ACQUIRE, engine.n, key, token, request.ttl_ms, settled)
             hold = new_hold(request, name, round, 0)
             session.expose(hold)
             try:
+                session.chosen_attempts.add(attempt)
                 now = yield call.limit(round)
                 if round.lacks_quorum() and session.settings.contract.servers_decide:
                     deletes.append(
@@ -86,6 +97,8 @@ def _acquire_as(
             except BaseException:
                 session.abandon(hold)
                 raise
+            finally:
+                session.chosen_attempts.discard(attempt)
         now = session.driver.now()
         if not (next_ns := call.next_attempt_ns(round or first, now)):
             give_up(session, name, key, round, call.since_ns, now)

@@ -40,6 +40,7 @@ cdef class Session:
     cdef readonly Recorder recorder
     cdef readonly Fencing fencing
     cdef readonly dict warned, open_blocks, last_permits
+    cdef readonly set chosen_attempts
     cdef readonly bint closed
     cdef public object wall_us
     cdef public bytes label_suffix

@@ -278,6 +278,41 @@ def test_a_drop_in_acquires_a_free_lock_with_a_chosen_token_and_is_refused_a_hel
     assert world.values() == [b"chosen"] * 3
 
 
+@pytest.mark.parametrize("is_judged", [False, True])
+def test_a_call_adopts_the_keys_that_another_has_just_set_with_its_token(is_judged: bool) -> None:
+    world = World(3)
+    calls = [acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen") for _ in range(2)]
+    for steps in calls:
+        world.run_round(next(steps))  # neither query finds a key
+    *_, round = (calls[0].send(world.now) for _ in range(3))
+    world.run_round(round)
+    holds = [world.run(rest_of(steps, world)) for steps in calls[:: 1 if is_judged else -1]]
+    world.settle()
+    assert world.values() == [b"chosen"] * 3
+    assert [hold.token for hold in holds] == [b"chosen"] * 2
+    assert world.masters[0].count("SET") == 1
+
+
+def test_a_call_that_never_goes_on_does_not_block_another_with_its_token() -> None:
+    world = World(3)
+    stopped = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
+    world.run_round(next(stopped))
+    for _ in range(3):  # up to its SET, which is never sent
+        stopped.send(world.now)
+    assert _take_as(world).token == b"chosen"
+    stopped.close()
+
+
+def test_a_chosen_token_is_set_again_although_the_client_still_has_its_earlier_lock() -> None:
+    world = World(3)
+    _take_as(world)
+    world.settle()
+    for master in world.masters:
+        master.keys.clear()
+    assert _take_as(world).token == b"chosen"
+    assert world.masters[0].count("SET") == 2
+
+
 def test_an_interrupted_acquire_with_a_chosen_token_leaves_no_key() -> None:
     world = World(3)
     steps = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
