@@ -119,6 +119,7 @@ peer-suites: $(call has,test peers) ## run the replaced packages' own test suite
 	$(PY) tests/compat/differential/run.py $(if $(SEED),--seeds $(SEED))
 	$(PY) tests/compat/differential/run.py --long
 	$(PY) tests/compat/differential/run.py glasslion --fetch $(if $(SEED),--seeds $(SEED))
+	$(PY) tests/compat/differential/run.py aioredlock --fetch $(if $(SEED),--seeds $(SEED))
 
 # PYTHONS='python3.11 python3.15' chooses interpreters, PYTHONS=--all takes every CPython found;
 # DIST=dist keeps the sdist and the wheels in that folder.

@@ -1,7 +1,6 @@
 """The drop-in for aioredlock.
 
-These tests do not compare it with the original, which needs aioredis 1. Python 3.12 cannot import
-that.
+`differential/run.py aioredlock --fetch` compares it with the original.
 """
 
 from __future__ import annotations

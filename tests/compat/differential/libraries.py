@@ -4,6 +4,7 @@ A call is a tuple of a method name and its arguments. Methods that an adapter do
 forwarded to its lock.
 """
 
+import asyncio
 import sys
 
 NEVER_S = 10**10  # a duration that stands for "never", and is above the native limit
@@ -187,18 +188,51 @@ class Glasslion(Library):
 class Aioredlock(Library):
     original, drop_in, is_async = "aioredlock.Aioredlock", "aioredlock", True
     timeouts = (100, 200, None)
-    calls = (*_BASIC, ("acquire", "chosen"), ("extend",), ("locked",))
+    internal_s = 50  # below the timeouts, so that it shows if it replaces one of them
+    calls = (
+        *_BASIC,
+        ("acquire", "chosen"),
+        ("again", 70),
+        *[(verb,) for verb in ("extend", "locked", "inherit", "together")],
+    )
     refusals = ((4, "tries", 1), (2, "tries", 3))
     without_delay = ("tries", 1)
     insist = ("tries", sys.maxsize)
 
     def __init__(self, module, clients, name, timeout, variant):
-        self.lock = module.Aioredlock(clients, 1, 0.001, 0.002, 300)
+        self.lock = module.Aioredlock(clients, 1, 0.001, 0.002, self.internal_s)
         self.name, self.timeout, self.held = name, timeout, None
 
     async def acquire(self, token=None):
         self.held = await self.lock.lock(self.name, self.timeout, token)
         return True
+
+    async def again(self, seconds):
+        """Lock with the holder's identifier, and go on with the first lock if that is renewed."""
+        if not self.held:
+            return False
+        second = await self.lock.lock(self.name, seconds, self.held.id)
+        if self.held.lock_timeout is not None or not self.held.valid:
+            self.held = second
+        return True
+
+    async def together(self):
+        """Lock twice at once with one identifier. Return whether both locks are valid then."""
+        calls = [self.lock.lock(self.name, self.timeout, "chosen") for _ in range(2)]
+        locks = await asyncio.gather(*calls, return_exceptions=True)
+        for each in locks:
+            if isinstance(each, Exception):
+                raise each
+        self.held = locks[-1]
+        return all(each.valid for each in locks)
+
+    async def inherit(self, token):
+        await (await self.lock.get_lock(self.name, token.decode())).extend()
+        return True
+
+    async def work(self, seconds):
+        await asyncio.sleep(seconds)
+        return self.held.valid
 
     def tries(self, count):
         self.lock.retry_count = count

@@ -4,6 +4,8 @@ Each key of `PERMITTED` names a difference that docs/reference/drop-ins.md or a 
 docs/guides/migrating/ documents.
 """
 
+from compat.differential.libraries import Aioredlock
+
 ERRORS = (
     "ConnectionError",
     "ResponseError",
@@ -12,6 +14,8 @@ ERRORS = (
     "LockRuntimeError",
 )
 SUCCESS = ("True", "None")
+# The calls that acquire a lock of aioredlock, or take it over if it has their identifier.
+TAKING = ("acquire", "again", "together")
 # What pottery and redlock-py report for another client's lock, and also if too few servers reply.
 REFUSALS = ("False", "QuorumNotAchieved", "ExtendUnlockedLock")
 
@@ -55,7 +59,7 @@ class Case:
         ends = [
             each.verb
             for each in own
-            if each.verb in ("acquire", "release") and each.results[1] in SUCCESS
+            if each.verb in (*TAKING, "release") and each.results[1] in SUCCESS
         ]
         self.released_before = ends[-1:] == ["release"]
 
@@ -118,6 +122,21 @@ class Case:
             each.verb == "kill connections" or each.fault in ("reset", "outage") for each in steps
         )
 
+    def has_unequal_ttls(self):
+        """Whether a majority had the first server's token, with ttls that may round differently."""
+        row = self.step.before[0]
+        ttls = [ms for owner, ms in row if owner == row[0][0]]
+        return 2 * len(ttls) > len(row) and max(ttls) > min(ttls)
+
+    def has_acquired(self):
+        """Whether this object has acquired or taken over the lock that is now held."""
+        for each in reversed(self.history):
+            if each.verb in TAKING and each.who == self.step.who and each.results[1] == "True":
+                return True
+            if not _is_held(each.after[1]):
+                break
+        return False
+
     def own_releases(self):
         """Return the caller's releases since its last acquire."""
         mine = self.step.caller, "release"
@@ -146,8 +165,9 @@ PERMITTED = {
     ),
     "`extend` when a minority lacks the key": lambda c: (
         c.name == "aioredlock"
-        and c.verb == "extend"
-        and c.theirs == c.ours == "None"
+        and (c.verb in ("extend", "inherit") or (c.verb in TAKING and c.held_before))
+        and c.theirs == c.ours
+        and c.ours in SUCCESS
         and c.fewer_keys
         and c.on_majority
     ),
@@ -173,11 +193,42 @@ PERMITTED = {
         and c.ours in ("LockAcquiringError", "RuntimeError")
         and not c.held_before
     ),
+    "`get_lock` for a lock that this manager has acquired": lambda c: (
+        c.name == "aioredlock"
+        and c.verb == "inherit"
+        and c.theirs == c.ours == "True"
+        and c.held_before
+        and c.has_acquired()
+    ),
+    "but at least the manager's `internal_lock_timeout`": lambda c: (
+        c.name == "aioredlock"
+        and c.verb == "inherit"
+        and c.theirs == c.ours == "True"
+        and c.step.keys_differ == "ttl"
+        and all(
+            theirs <= ours <= max(theirs, Aioredlock.internal_s * 1000)
+            for (_, theirs), (_, ours) in zip(*c.step.after, strict=True)
+        )
+    ),
+    "`get_lock` when the key's ttl differs between the servers": lambda c: (
+        c.name == "aioredlock"
+        and c.verb == "inherit"
+        and c.theirs in ("IndexError", "LockAcquiringError", "LockRuntimeError")
+        and c.ours == "True"
+        and c.has_unequal_ttls()
+    ),
     "`unlock` a second time": lambda c: (
         c.verb == "release"
-        and (c.theirs, c.ours) == ("LockAcquiringError", "None")
-        and not c.step.keys_differ
+        and c.ours == "None"
         and c.released_before
+        and (
+            (c.theirs == "LockAcquiringError" and not c.step.keys_differ)
+            or (
+                c.name == "aioredlock"
+                and c.theirs == "None"
+                and set(c.differing_owners()) == {(None, "chosen")}
+            )
+        )
     ),
     "too few servers accept a command": lambda c: (
         c.unreachable

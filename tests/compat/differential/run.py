@@ -8,10 +8,10 @@ counts the commands of long waits, and restarts the servers with a command in fl
     python run.py redis_py --seeds 7:8 --trace   # print every step of one sequence
     python run.py glasslion --fetch              # download the original first
 
-glasslion's package is not installed, because it has redlock-py's module name. If an original is
-missing, the drop-in is compared with its own direct path, which uses the redis-py client. Sequences
-depend on real time, so a seed fails only if three runs show a difference that `permitted.py` does
-not list.
+Two originals need `--fetch`. glasslion's package has redlock-py's module name, and aioredlock needs
+`distutils`, which only setuptools provides from Python 3.12 on. If an original is missing, the
+drop-in is compared with its own direct path, which uses the redis-py client. Sequences depend on
+real time, so a seed fails only if three runs show a difference that `permitted.py` does not list.
 """
 
 # ruff: noqa: T201
@@ -20,6 +20,7 @@ import argparse
 import logging
 import os
 import random
+import subprocess
 import sys
 import tempfile
 import warnings
@@ -33,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 sys.path.append(str(Path(__file__).parents[1] / "peers"))
 
 import redis
-from compat.differential import restarts
+from compat.differential import holding, restarts
 from compat.differential.libraries import LIBRARIES
 from compat.differential.permitted import permission
 from compat.differential.refusals import is_alike, late_commands, measure
@@ -78,24 +79,28 @@ class Comparison:
         self.admins = [redis.from_url(url, protocol=2, **retry) for url in self.servers.urls]
         self.runs = 0
 
-    def play(self, setup, steps):
-        """Run `steps` on both libraries.
-
-        Returns the setup used, the steps taken, and for each difference its key in `PERMITTED`, or
-        None if it is not permitted.
-        """
+    def start(self, library, setup):
+        """Start the processes of both libraries, and return a context manager for their `Play`."""
         self.runs += 1
         urls = self.tls_urls if setup.tls else self.servers.urls
         ours = Side(self.ours, urls, f"ours{self.runs}", setup.direct)
         theirs = Side(
             self.theirs, urls, f"theirs{self.runs}", setup.direct or self.theirs is self.ours
         )
+        if self.name == "aioredlock" and self.theirs is not self.ours:
+            theirs = theirs._replace(urls=self.servers.urls, direct=False)
+        return closing(Play(library, setup, (theirs, ours), self.servers, self.admins))
+
+    def play(self, setup, steps):
+        """Run `steps` on both libraries.
+
+        Returns the setup used, the steps taken, and for each difference its key in `PERMITTED`, or
+        None if it is not permitted.
+        """
         if self.name == "aioredlock":  # aioredlock itself accepts no redis-py client
             setup = setup._replace(retries=0)
-            if self.theirs is not self.ours:
-                theirs = theirs._replace(urls=self.servers.urls, direct=False)
         taken, found = [], []
-        with closing(Play(self.library, setup, (theirs, ours), self.servers, self.admins)) as play:
+        with self.start(self.library, setup) as play:
             for step in steps:
                 play.take(step)
                 taken.append(step)
@@ -163,6 +168,26 @@ class Comparison:
                 print(f"{self.name}, {call}, {direct=}: {verdict}", theirs, ours, sep="\n    ")
         return passed
 
+    def check_holding(self, trace):
+        """Return whether both libraries keep their locks in the cases of `holding.py`.
+
+        A case fails, and is printed, only if a lock is lost in three runs.
+        """
+        passed = True
+        for case, direct in product(holding.CASES, (False, True)):
+            for _ in range(3):
+                setup, steps = holding.sequence(case, direct)
+                with self.start(holding.Brief, setup) as play:
+                    for step in steps:
+                        play.take(step)
+                if kept := holding.is_kept(steps):
+                    break
+            passed &= kept
+            if trace or not kept:
+                verdict = "kept" if kept else "NOT KEPT"
+                print(f"{self.name}, {case}, {direct=}: {verdict}", *steps, sep="\n    ")
+        return passed
+
     def check_restarts(self, trace):
         """Return whether both libraries agree on calls that a server restart interrupts.
 
@@ -194,6 +219,17 @@ class Comparison:
         return passed
 
 
+def fetch(name, folder):
+    """Download the original of the library `name` into `folder`, if it is not installed."""
+    if name == "glasslion":
+        peers = import_module("compat.peers.run")
+        peers.fetch(peers.SUITES["redlock"], folder, "redlock")
+    elif name == "aioredlock":
+        pip = [sys.executable, "-m", "pip", "install", "-qq", "--disable-pip-version-check"]
+        wanted = Path(__file__).with_name("aioredlock.txt")
+        subprocess.run([*pip, "--no-deps", "-r", wanted, "-t", folder], check=True, timeout=300)
+
+
 def main():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
@@ -216,8 +252,8 @@ def main():
         print(f"first seed {first}", flush=True)
     with tempfile.TemporaryDirectory(prefix="redlock_fast-differential-") as folder:
         if args.fetch:
-            peers = import_module("compat.peers.run")
-            peers.fetch(peers.SUITES["redlock"], Path(folder), "redlock")
+            for name in args.libraries:
+                fetch(name, Path(folder))
             sys.path.insert(0, folder)
         certs = Certs(Path(folder))
         for name in args.libraries:
@@ -230,6 +266,8 @@ def main():
                     passed &= comparison.check(seeds, args.trace)
                     passed &= comparison.check_endless(args.trace)
                     passed &= comparison.check_refusals(args.trace)
+                    if name == "aioredlock":
+                        passed &= comparison.check_holding(args.trace)
     return not passed
 
 

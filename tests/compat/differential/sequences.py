@@ -32,6 +32,7 @@ EVENTS = ("sleep", "sleep", "exit", "fork", "freeze", "kill connections", "flush
 # These faults are injected during a call, or just before it.
 FAULTS = ("pause", "outage", "empty restart", "refusal", "reset")
 CUT_OFF = "restart in flight"  # servers restart before they reply; see `restarts.py`
+DEAD = "dead until the call ends"  # servers then restart empty; see `holding.py`
 _LOOK = "return {redis.call('get', KEYS[1]), redis.call('pttl', KEYS[1])}"
 
 
@@ -214,6 +215,8 @@ class Play:
         for i in range(step.servers):
             self._end_fault(i, fault)
         step.results = tuple(each.result() for each in pair)
+        for i in range(step.servers * (fault == DEAD)):
+            self.servers.restart(i, keep_data=False)
         if fault in ("outage", "empty restart", "refusal"):
             time.sleep(0.5)  # wait out the drop-in's longest reconnect backoff
         elif len(self.admins) > 1:
@@ -239,7 +242,7 @@ class Play:
             self.admins[i].save()
         if fault in ("pause", CUT_OFF):
             self.servers.pause(i)
-        elif fault in ("outage", "empty restart"):
+        elif fault in ("outage", "empty restart", DEAD):
             self.admins[i].save()
             self.servers.kill(i)
         elif fault == "refusal":
