@@ -97,7 +97,7 @@ tiers-real: setup
 
 recipes: $(call has,test recipes) ## test the programs of docs/guides/recipes.md and web.md with FastAPI, Flask, Celery and Django
 	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py \
-	    tests/project/test_gevent_workers.py tests/compat/test_tracers.py \
+	    tests/project/test_gevent_workers.py tests/compat/process/test_tracers.py \
 	    tests/project/test_web_services.py tests/project/test_testing_guide.py
 
 cases: setup ## test the failures reported for other clients (tests/cases.md), and list the tests of each
@@ -154,11 +154,12 @@ LOWEST_VERSIONS := import tomllib; project = tomllib.load(open("pyproject.toml",
     print("\n".join(project["dependencies"]).replace(">=", "=="))
 # Retries changed in redis-py 6.0 and 7.2.
 RETRY_VERSIONS := 5.0.0 6.4.0 7.1.1 7.4.0
-RETRY_TESTS := $(addprefix tests/compat/test_,retries.py client_settings_and_key_state.py extend_and_release_faults.py)
+RETRY_TESTS := $(addprefix tests/compat/,clients/test_retries.py clients/test_client_settings_and_key_state.py \
+    faults/test_extend_and_release_faults.py)
 LOWEST_TESTS := tests/cli tests/unit/config tests/unit/protocol tests/integration/verbs \
     tests/integration/topologies/test_features_on_topologies.py \
-    $(addprefix tests/compat/test_,redis_lock.py redlock_py_api.py chosen_tokens.py \
-        failover_and_slot_migration.py reset.py)
+    $(addprefix tests/compat/,redis_py/test_redis_lock.py redis_py/test_failover_and_slot_migration.py \
+        redlock_py/test_redlock_py_api.py faults/test_chosen_tokens.py python_redis_lock/test_reset.py)
 test-lowest: setup ## test with the oldest supported redis-py and hiredis, and test retries with redis-py 4 to 7
 	rm -rf $(LOWEST) && mkdir -p $(LOWEST)
 	$(PY) -c '$(LOWEST_VERSIONS)' >$(LOWEST)/requirements.txt
@@ -235,7 +236,7 @@ coverage: setup ## measure the line coverage of Python and Cython by the quick t
 
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
 UNSANITIZED := -k 'not (test_gevent.py or test_greenlets_do_not_share or (gevent and any_transport))' \
-    --deselect tests/integration/testing/test_local_masters.py --ignore tests/compat/test_eventlet.py
+    --deselect tests/integration/testing/test_local_masters.py --ignore tests/compat/process/test_eventlet.py
 # AddressSanitizer itself ends a process that has no address space left.
 UNSANITIZED += --ignore tests/integration/process/test_no_memory.py
 # These test the manual with frameworks that `setup` does not install.

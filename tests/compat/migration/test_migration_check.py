@@ -482,7 +482,7 @@ def test_a_client_from_another_file_gets_the_main_differences(tmp_path, known_us
 def test_a_library_is_found_by_its_locks_and_its_page_exists(text, pages):
     assert [each.page for each in check.libraries(check.read(text.encode()))] == pages
     for page in pages:
-        assert (Path(__file__).parents[2] / "docs/guides/migrating" / page).is_file()
+        assert (Path(__file__).parents[3] / "docs/guides/migrating" / page).is_file()
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def run(scenario, url, patches):
     with socket.create_server(("127.0.0.1", 0)) as agent:
         address = f"127.0.0.1:{agent.getsockname()[1]}"
         ours = {
-            "PYTHONPATH": os.pathsep.join([str(PROGRAM.parents[1]), *sys.path]),
+            "PYTHONPATH": os.pathsep.join([str(PROGRAM.parents[2]), *sys.path]),
             "DD_TRACE_AGENT_URL": f"http://{address}",
             "DD_DOGSTATSD_URL": f"udp://{address}",
             "DD_INSTRUMENTATION_TELEMETRY_ENABLED": "false",

@@ -9,14 +9,14 @@ from compat.differential.libraries import LIBRARIES
 from compat.differential.permitted import permission
 from compat.differential.sequences import Setup, Step
 
-HERE = Path(__file__).parent
+COMPAT = Path(__file__).parents[1]
 
 
 @pytest.mark.extra
 @pytest.mark.linux("fork")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_a_drop_in_differs_from_its_original_only_as_permitted(library):
-    command = [sys.executable, HERE / "differential/run.py", library, "--seeds", "0:3"]
+    command = [sys.executable, COMPAT / "differential/run.py", library, "--seeds", "0:3"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.extra, pytest.mark.case("C112")]
 
 START = f"""
 import sys, time
-sys.path.insert(0, {str(Path(__file__).parents[1])!r})
+sys.path.insert(0, {str(Path(__file__).parents[2])!r})
 import eventlet
 options, is_late, *urls = sys.argv[1:]
 patch = lambda: eventlet.monkey_patch(**eval(options))
