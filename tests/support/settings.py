@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import socket
 import traceback
 from typing import Any
 from urllib.parse import quote
@@ -56,3 +57,14 @@ def refused(masters: Any, *secrets: str) -> str:
         for form in (secret, quote(secret), quote(secret, safe="")):
             assert not any(form in text for text in shown), shown
     return str(error)
+
+
+def place(options: MasterOptions) -> tuple[socket.AddressFamily, Any]:
+    """Return the single (family, socket address) of a master that needs no DNS lookup."""
+    assert (options.host, options.port) == (None, 0)
+    (only,) = options.places
+    return only
+
+
+def revealed(options: MasterOptions) -> bytes | None:
+    return None if options.password is None else options.password.reveal()
