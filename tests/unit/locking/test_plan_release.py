@@ -261,3 +261,26 @@ def test_keys_that_expire_while_their_release_is_under_way_prove_no_loss():
     world.sleep(1000 * MS)
     world.run_round(round)
     assert world.run(rest_of(plan, world)) is True
+
+
+def test_a_drop_ins_release_awaits_a_connecting_quorum_although_another_master_hangs_up() -> None:
+    world = World(timeouts=Timeouts.adaptive().for_each_round())
+    hold = world.acquire(ttl_ms=60_000)
+    world.settle()
+    round = world.session.begin_release(hold)
+    world.engine.start(round, world.now)
+    for i, master in enumerate(world.masters):
+        master.connect_ns = (400 if i else 20) * MS
+        lose(world.engine, i, "suspect", "another connection answered first", world.now)
+    world.engine.finish(round)
+    world.flush()
+    opened = world._opened
+
+    def open_and_hang_up(i: int) -> None:
+        opened(i)
+        if i == 0:  # as a proxy does whose server is down
+            world.cut(i)
+
+    world._opened = open_and_hang_up
+    world.run(await_delete(world.session, round, hold.request.kind))
+    assert world.values()[1:] == [None, None]
