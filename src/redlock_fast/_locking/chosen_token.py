@@ -48,7 +48,7 @@ def _acquire_as(
     engine = session.engine
     call = session.call(request.wait_ns)
     make = partial(single_round, OWNED, engine.n, key, token, -1, ALL_MASTERS)
-    attempt, skips = (key, token), 0
+    attempt, awaited, skips = (key, token), None, 0
     while True:
         earlier = hold_with(session, key, token)
         first = yield from call.run(make)
@@ -68,7 +68,10 @@ def _acquire_as(
             raise no_quorum(engine, first, "cannot acquire", name)
         round = None
         has_newer_lock = hold_with(session, key, token) not in (None, earlier)
-        is_raced = has_newer_lock or attempt in session.chosen_attempts
+        pending = session.chosen_attempts.get(attempt)
+        is_raced = has_newer_lock or pending is not None
+        if pending is not awaited:  # count only the queries during which no other call has moved on
+            awaited, skips = pending, 0
         if first.verdict(0) == YES:
             if adopted := (yield from adopt(session, request, name, key, token, settled)):
                 return adopted
@@ -82,7 +85,7 @@ def _acquire_as(
             hold = new_hold(request, name, round, 0)
             session.expose(hold)
             try:
-                session.chosen_attempts.add(attempt)
+                session.chosen_attempts[attempt] = round
                 now = yield call.limit(round)
                 if round.lacks_quorum() and session.settings.contract.servers_decide:
                     deletes.append(
@@ -98,7 +101,7 @@ def _acquire_as(
                 session.abandon(hold)
                 raise
             finally:
-                session.chosen_attempts.discard(attempt)
+                session.chosen_attempts.pop(attempt, None)
         now = session.driver.now()
         if not (next_ns := call.next_attempt_ns(round or first, now)):
             give_up(session, name, key, round, call.since_ns, now)

@@ -39,8 +39,7 @@ cdef class Session:
     cdef readonly LossCauses loss_causes
     cdef readonly Recorder recorder
     cdef readonly Fencing fencing
-    cdef readonly dict warned, open_blocks, last_permits
-    cdef readonly set chosen_attempts
+    cdef readonly dict warned, open_blocks, last_permits, chosen_attempts
     cdef readonly bint closed
     cdef public object wall_us
     cdef public bytes label_suffix

@@ -17,8 +17,10 @@ from support.situations import (
     taken,
 )
 from support.world import (
+    ACQUIRE,
     MS,
     OURS,
+    OWNED,
     World,
     connection_of,
     info,
@@ -33,7 +35,7 @@ from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import Contract, Request
 from redlock_fast._locking.transfer import adopt
 from redlock_fast._protocol.timeouts import Timeouts
-from redlock_fast._protocol.wire.commands import LOCKED, OWNED
+from redlock_fast._protocol.wire.commands import LOCKED
 from redlock_fast.errors import NoQuorum
 
 
@@ -301,6 +303,24 @@ def test_a_call_that_never_goes_on_does_not_block_another_with_its_token() -> No
         stopped.send(world.now)
     assert _take_as(world).token == b"chosen"
     stopped.close()
+
+
+def test_a_call_sends_no_set_beside_any_number_of_others_with_its_token() -> None:
+    world = World(1)
+    world.plant(0)
+    patient = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
+    query = next(patient)
+    for _ in range(50):
+        other = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
+        world.run_round(next(other))
+        assert other.send(world.now) is None
+        assert other.send(world.now).command == ACQUIRE
+        world.run_round(query)
+        assert patient.send(world.now) is None
+        query = patient.send(world.now)
+        assert query.command == OWNED
+        other.close()
+    patient.close()
 
 
 def test_a_chosen_token_is_set_again_although_the_client_still_has_its_earlier_lock() -> None:
