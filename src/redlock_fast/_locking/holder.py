@@ -43,8 +43,15 @@ class Holder(NamedTuple):
 UNKNOWN: Final = Holder(None, None, None)
 
 
-def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder | None]:
-    """Return the holder that a quorum reports, `UNKNOWN`, or None if free. Raises `NoQuorum`."""
+def find_holder(
+    session: Session, name: str | bytes, key: bytes, longest: bool = False
+) -> Plan[Holder | None]:
+    """Return the holder that a quorum reports, `UNKNOWN`, or None if free. Raises `NoQuorum`.
+
+    Args:
+        longest: give the longest ttl of any reply. The holder may rely on that one, together with a
+            master that has not replied.
+    """
     engine = session.engine
     make = partial(single_round, HOLDER, engine.n, key, b"", -1, ALL_MASTERS)
     round = yield from session.call().run(make)
@@ -55,13 +62,15 @@ def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder 
     now = session.driver.now()
     until_ns = now + max(min(now - round.started_at, MAX_TRIP_NS), engine.timeouts.slow_ns)
     # Wait for more replies: the first quorum may include a key of another client's failed attempt.
-    while (found := _agreed(round)) is UNKNOWN and sum(round.votes()) < engine.n and now < until_ns:
+    while (found := _agreed(round, longest)) is UNKNOWN:
+        if sum(round.votes()) >= engine.n or now >= until_ns:
+            break
         yield Wait(now + _POLL_NS)
         now = yield None
     return found
 
 
-def _agreed(round: Round) -> Holder | None:
+def _agreed(round: Round, longest: bool) -> Holder | None:
     """Return the holder that a quorum agrees on; `UNKNOWN` if one still could agree; else None."""
     needed = quorum(round.master_count)
     by_token: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
@@ -79,4 +88,4 @@ def _agreed(round: Round) -> Holder | None:
     if len(known) >= needed:
         owner, since = max(known, key=lambda each: each.since)
     ends = sorted(math.inf if ms == -1 else float(ms) for ms, _ in replies if ms >= -1)
-    return Holder(owner, since, ends[-needed] if len(ends) >= needed else None)
+    return Holder(owner, since, ends[-1 if longest else -needed] if len(ends) >= needed else None)

@@ -458,15 +458,18 @@ class Aioredlock(DropIn):
         return lock
 
     async def _rf_remaining_ms(self, resource: str, identifier: str) -> float:
-        """Return the time that a lock has left; 0 if it has no ttl, or the servers do not tell."""
-        client, ms = self._rf_client, None
+        """Return the longest ttl of a lock's keys; 0 if they have none, or the servers do not tell.
+
+        A shorter one may be that of a server which has missed the holder's last extension.
+        """
+        client, ms = self._rf_client, 0.0
         # An ACL, a proxy or a server that imitates Redis may refuse only this query.
         with suppress(NoQuorum):
             if isinstance(client, AsyncDirect):
-                ms = await client.remaining_as(resource, identifier, ttl_ms=0)
-            elif holder := await client.holder(resource):
-                ms = holder.remaining
-        return 0 if ms is None or ms == math.inf else ms
+                ms = await client.longest_ttl_as(resource, identifier)
+            else:
+                ms = await client.longest_ttl(resource)
+        return 0 if ms == math.inf else ms
 
     async def get_active_locks(self) -> list[Lock]:
         """Return the locks that this manager has acquired and still holds."""

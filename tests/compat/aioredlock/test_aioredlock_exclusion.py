@@ -153,6 +153,24 @@ def test_a_lock_is_reported_as_lost_if_only_a_minority_confirms_its_renewals(mas
         run(main())
 
 
+def test_renewal_on_one_server_runs_in_the_renewing_task(masters, run):
+    """Each further task takes turns of the event loop, which a busy loop may give too late."""
+
+    async def main():
+        async with manager_of(masters[:1], ttl_s=0.6) as manager:
+            await manager.lock("res")
+            tasks, senders = asyncio.all_tasks(), []
+
+            async def note(command):
+                senders.append(asyncio.current_task())
+
+            manager.redis_connections[0].before = note
+            await soon(lambda: senders)
+            assert senders[0] in tasks
+
+    run(main())
+
+
 # -- get_lock ----------------------------------------------------------------------------------
 
 
@@ -168,6 +186,23 @@ def test_extending_a_fetched_lock_does_not_shorten_it(masters, run, is_fast):
                 assert seconds - 5 < fetched.lock_timeout <= seconds
                 await fetched.extend()
                 assert min(pttls_of(masters, "res")) > (seconds - 5) * 1000
+
+    run(main())
+
+
+@both_paths
+@pytest.mark.parametrize("is_reached", [True, False])
+def test_a_fetched_lock_ignores_a_server_that_missed_an_extension(
+    masters, run, is_fast, is_reached
+):
+    async def main():
+        occupy(masters, "res")
+        for master, seconds in zip(masters, (30, 60, 60), strict=True):
+            master.command("EXPIRE", "res", seconds)
+        if not is_reached:
+            masters.kill(2)
+        async with manager_of(masters, is_fast) as helper:
+            assert 55 < (await helper.get_lock("res", "rival")).lock_timeout <= 60
 
     run(main())
 

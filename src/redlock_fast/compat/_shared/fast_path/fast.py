@@ -56,6 +56,7 @@ class AsyncFast(aio.Redlock):
     acquire_as = main_api.acquire_as
     owned_as = main_api.owned
     extend_as = main_api.adopt
+    longest_ttl = main_api.longest_ttl
     _keep_driver = keep_alive.keep_async_driver
     __del__ = shutdown.abandon
 

@@ -19,6 +19,7 @@ from redlock_fast._api.lock import BaseLock
 from redlock_fast._api.lock import add_note as add_note
 from redlock_fast._locking import by_token, chosen_token, transfer
 from redlock_fast._locking.hold import RELEASED, Hold
+from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS, Plan
 from redlock_fast._locking.request import Request, Settings
 from redlock_fast._locking.session import Session
@@ -171,6 +172,17 @@ def adopt(client: Client, name: str | bytes, token: bytes, ttl: Milliseconds) ->
 def acquire_as(client: Client, name: str | bytes, token: bytes, ttl: Milliseconds) -> Any:
     """Acquire a lock with this token, or adopt it if it has the token. None if it is taken."""
     return _lock_from(chosen_token.acquire_as, client, name, token, ttl)
+
+
+def longest_ttl(client: Client, name: str | bytes) -> Any:
+    """Return the most ms for which a master still has the holder's key; 0 if that is unknown."""
+
+    def steps() -> Plan[float]:
+        holder = yield from find_holder(session, name, resource_key(name), longest=True)
+        return (holder and holder.remaining) or 0
+
+    session = session_of(client)
+    return client._driver.drive(steps())
 
 
 def signal(client: sync.Redlock, key: bytes, ms: int) -> None:

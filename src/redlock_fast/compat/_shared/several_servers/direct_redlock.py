@@ -228,6 +228,11 @@ class AsyncDirect(Direct):
         """Acquire a lock with a chosen token, or extend it if it already has that token."""
         return self._run(self._acquire(name, token.decode(), ttl, None))
 
+    async def longest_ttl_as(self, name: Name, token: Token) -> float:
+        """Return the most ms for which a server still has this token; 0 unless a quorum has it."""
+        replies = await self._ask(self._script, "ttl", name, token)
+        return max(filter(_is_yes, replies)) if self._agree(replies) else 0
+
     async def extend(self, grant: Grant, ttl: Milliseconds) -> bool:
         """Reset a grant's ttl. Return False if the lock is lost."""
         ms = arguments.ttl_ms(ttl, self._drift_factor)
@@ -288,8 +293,11 @@ class AsyncDirect(Direct):
         meanwhile, so that a slow server keeps its key.
         """
 
+        args = "renew", grant.resource, grant.token, ms
+        if len(self.servers) == 1:  # each task would need further turns of a busy event loop
+            return bool(await self._vote(self._script, *args))
+
         async def renew_on(server: Any) -> Any:
-            args = "renew", grant.resource, grant.token, ms
             try:
                 # With a shorter limit, a server that is slow to reconnect would never be renewed.
                 async with asyncio.timeout(ms / 1000):
