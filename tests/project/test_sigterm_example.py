@@ -28,10 +28,10 @@ def work(client):
             entered.wait()
             wait()
 
-    threading.Thread(target=hold, args=("thread", {TTL_MS}, sys.stdin.read)).start()
+    threading.Thread(target=hold, args=("lock:thread", {TTL_MS}, sys.stdin.read)).start()
     forever = threading.Event().wait
-    threading.Thread(target=hold, args=("daemon", 10_000, forever), daemon=True).start()
-    lock = client.acquire("acquired", 10_000)
+    threading.Thread(target=hold, args=("lock:daemon", 10_000, forever), daemon=True).start()
+    lock = client.acquire("lock:acquired", 10_000)
     entered.wait()
     print(lock.held, flush=True)
     while True:
