@@ -13,7 +13,7 @@ from redlock_fast._locking.telemetry import no_quorum, shown, unusable
 from redlock_fast._locking.transfer import MAX_ATTEMPTS, adopt
 from redlock_fast._locking.waiting.contend import give_up
 from redlock_fast._protocol.round.round import Round, single_round
-from redlock_fast._protocol.round.rules import FOREVER, STRAY_NS, YES, is_quorum
+from redlock_fast._protocol.round.rules import FOREVER, NO, STRAY_NS, YES, is_quorum
 from redlock_fast._protocol.wire.commands import ACQUIRE, OWNED, RELEASE
 
 
@@ -70,15 +70,16 @@ def _acquire_as(
         has_newer_lock = hold_with(session, key, token) not in (None, earlier)
         pending = session.chosen_attempts.get(attempt)
         is_raced = has_newer_lock or pending is not None
-        if pending is not awaited:  # count only the queries during which no other call has moved on
-            awaited, skips = pending, 0
         if first.verdict(0) == YES:
             if adopted := (yield from adopt(session, request, name, key, token, settled)):
                 return adopted
-        elif is_raced and skips < MAX_ATTEMPTS:  # the other call's event loop may have stopped
+        elif awaited is not None and awaited.verdict(0) == NO:
+            round, awaited = awaited, None  # the other call's refusal counts as this call's attempt
+        elif is_raced and (pending is not awaited or skips < MAX_ATTEMPTS):
             # Another call has sent a SET with this token. Ours would be refused, and its delete
-            # would remove that call's keys. The next query shows whether to adopt them.
-            skips += 1
+            # would remove that call's keys. The next query shows whether to adopt them. One SET
+            # is awaited for only so many queries, because its event loop may have stopped.
+            awaited, skips = pending, (skips + 1 if pending is awaited else 1)
             continue
         else:
             round = single_round(ACQUIRE, engine.n, key, token, request.ttl_ms, settled)

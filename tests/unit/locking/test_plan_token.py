@@ -323,6 +323,20 @@ def test_a_call_sends_no_set_beside_any_number_of_others_with_its_token() -> Non
     patient.close()
 
 
+def test_a_call_is_refused_with_the_set_that_it_has_waited_for() -> None:
+    world = World(1)
+    world.plant(0)
+    calls = [acquire_as(world.session, Request(60_000, 0), b"k", b"k", b"chosen") for _ in range(2)]
+    for steps in calls:
+        world.run_round(next(steps))
+    rounds = [(steps.send(world.now), steps.send(world.now))[1] for steps in calls]
+    assert [round.command for round in rounds] == [ACQUIRE, OWNED]
+    for round in rounds:
+        world.run_round(round)
+    assert [world.run(rest_of(steps, world)) for steps in calls] == [None, None]
+    assert world.masters[0].count("SET") == 1
+
+
 def test_a_chosen_token_is_set_again_although_the_client_still_has_its_earlier_lock() -> None:
     world = World(3)
     _take_as(world)
