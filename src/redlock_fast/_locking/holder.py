@@ -49,8 +49,8 @@ def find_holder(
     """Return the holder that a quorum reports, `UNKNOWN`, or None if free. Raises `NoQuorum`.
 
     Args:
-        longest: give the longest ttl of any reply. The holder may rely on that one, together with a
-            master that has not replied.
+        longest: give the longest ttl of any key that has one. The holder may rely on that key,
+            together with a master that has not replied.
     """
     engine = session.engine
     make = partial(single_round, HOLDER, engine.n, key, b"", -1, ALL_MASTERS)
@@ -88,4 +88,6 @@ def _agreed(round: Round, longest: bool) -> Holder | None:
     if len(known) >= needed:
         owner, since = max(known, key=lambda each: each.since)
     ends = sorted(math.inf if ms == -1 else float(ms) for ms, _ in replies if ms >= -1)
-    return Holder(owner, since, ends[-1 if longest else -needed] if len(ends) >= needed else None)
+    if longest:
+        return Holder(owner, since, max(filter(math.isfinite, ends), default=None))
+    return Holder(owner, since, ends[-needed] if len(ends) >= needed else None)

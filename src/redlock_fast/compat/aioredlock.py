@@ -16,7 +16,6 @@ docs/guides/migrating/aioredlock.md.
 from __future__ import annotations
 
 import logging
-import math
 import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
@@ -469,7 +468,7 @@ class Aioredlock(DropIn):
                 ms = await client.longest_ttl_as(resource, identifier)
             else:
                 ms = await client.longest_ttl(resource)
-        return 0 if ms == math.inf else ms
+        return ms
 
     async def get_active_locks(self) -> list[Lock]:
         """Return the locks that this manager has acquired and still holds."""

@@ -153,7 +153,7 @@ def test_a_lock_is_reported_as_lost_if_only_a_minority_confirms_its_renewals(mas
         run(main())
 
 
-def test_renewal_on_one_server_runs_in_the_renewing_task(masters, run):
+def test_renewal_on_one_server_needs_no_further_task_and_outlasts_an_error(masters, run):
     """Each further task takes turns of the event loop, which a busy loop may give too late."""
 
     async def main():
@@ -163,10 +163,12 @@ def test_renewal_on_one_server_runs_in_the_renewing_task(masters, run):
 
             async def note(command):
                 senders.append(asyncio.current_task())
+                if len(senders) == 1:
+                    raise OSError("a hook has failed")
 
             manager.redis_connections[0].before = note
-            await soon(lambda: senders)
-            assert senders[0] in tasks
+            await soon(lambda: len(senders) > 1)
+            assert set(senders) <= tasks
 
     run(main())
 
@@ -192,13 +194,15 @@ def test_extending_a_fetched_lock_does_not_shorten_it(masters, run, is_fast):
 
 @both_paths
 @pytest.mark.parametrize("is_reached", [True, False])
+@pytest.mark.parametrize("odd", [("EXPIRE", "res", 30), ("PERSIST", "res")], ids=["short", "none"])
 def test_a_fetched_lock_ignores_a_server_that_missed_an_extension(
-    masters, run, is_fast, is_reached
+    masters, run, is_fast, is_reached, odd
 ):
     async def main():
         occupy(masters, "res")
-        for master, seconds in zip(masters, (30, 60, 60), strict=True):
-            master.command("EXPIRE", "res", seconds)
+        for master in masters:
+            master.command("EXPIRE", "res", 60)
+        masters[0].command(*odd)
         if not is_reached:
             masters.kill(2)
         async with manager_of(masters, is_fast) as helper:

@@ -229,9 +229,9 @@ class AsyncDirect(Direct):
         return self._run(self._acquire(name, token.decode(), ttl, None))
 
     async def longest_ttl_as(self, name: Name, token: Token) -> float:
-        """Return the most ms for which a server still has this token; 0 unless a quorum has it."""
+        """Return the most ms for which a server still has this token; 0 if none tells."""
         replies = await self._ask(self._script, "ttl", name, token)
-        return max(filter(_is_yes, replies)) if self._agree(replies) else 0
+        return max(filter(_is_yes, replies), default=0)
 
     async def extend(self, grant: Grant, ttl: Milliseconds) -> bool:
         """Reset a grant's ttl. Return False if the lock is lost."""
@@ -294,8 +294,6 @@ class AsyncDirect(Direct):
         """
 
         args = "renew", grant.resource, grant.token, ms
-        if len(self.servers) == 1:  # each task would need further turns of a busy event loop
-            return bool(await self._vote(self._script, *args))
 
         async def renew_on(server: Any) -> Any:
             try:
@@ -305,6 +303,8 @@ class AsyncDirect(Direct):
             except TimeoutError as error:
                 return error
 
+        if len(self.servers) == 1:  # a task would need further turns of a busy event loop
+            return self._agree([await renew_on(self.servers[0])])
         started = [asyncio.create_task(renew_on(server)) for server in self.servers]
         for call in started:
             calls.add(call)
