@@ -33,7 +33,7 @@ from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import Contract, Request
-from redlock_fast._locking.transfer import adopt
+from redlock_fast._locking.transfer import MAX_ATTEMPTS, adopt
 from redlock_fast._protocol.timeouts import Timeouts
 from redlock_fast._protocol.wire.commands import LOCKED
 from redlock_fast.errors import NoQuorum
@@ -310,15 +310,16 @@ def test_a_call_sends_no_set_beside_any_number_of_others_with_its_token() -> Non
     world.plant(0)
     patient = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
     query = next(patient)
-    for _ in range(50):
+    for _ in range(3):
         other = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
         world.run_round(next(other))
         assert other.send(world.now) is None
         assert other.send(world.now).command == ACQUIRE
-        world.run_round(query)
-        assert patient.send(world.now) is None
-        query = patient.send(world.now)
-        assert query.command == OWNED
+        for _ in range(MAX_ATTEMPTS):
+            world.run_round(query)
+            assert patient.send(world.now) is None
+            query = patient.send(world.now)
+            assert query.command == OWNED
         other.close()
     patient.close()
 
