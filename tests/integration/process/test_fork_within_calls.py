@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import traceback
+from collections import Counter
 
 import pytest
 from support.facades import HANG_S
@@ -21,6 +22,9 @@ import redlock_fast._locking
 LOCKING = os.path.dirname(redlock_fast._locking.__file__)
 # The plans, and the Python code that compiled modules call on their way.
 FILES = LOCKING, contextlib.__file__, dataclasses.__file__
+# On a busy machine, the forks of a waiter's poll outlast its pause. Without a limit, it would only
+# poll, and never subscribe.
+MAX_FORKS_PER_STEP = 12
 
 
 class Forks:
@@ -36,6 +40,7 @@ class Forks:
         self.pipe = None  # in a child: to its parent
         self.known = {}  # in a child: the sockets that it began with
         self.has_begun = False
+        self.visits = Counter()
         self.reports = []
 
     def start(self, function, *args, **options):
@@ -80,6 +85,10 @@ class Forks:
         if event.startswith("c_") or not frame.f_code.co_filename.startswith(files):
             return
         self.has_begun = True
+        step = frame.f_code, frame.f_lineno, event
+        self.visits[step] += 1
+        if self.visits[step] > MAX_FORKS_PER_STEP:
+            return
         reader, writer = os.pipe()
         if not (pid := os.fork()):
             sys.setprofile(None)
@@ -110,7 +119,8 @@ def test_a_child_does_not_delete_the_keys_of_a_group_that_waits(api, masters, fo
             assert sum(ask(each, "EXISTS", "a") for each in masters) >= 2
 
     block = forks.start(api.within, client.lock_all(["a", "b"], HOUR, wait=HOUR), body)
-    eventually(lambda: ask(masters[0], "PUBSUB", "NUMSUB", "b:released")[1])
+    # The call forks 60 times or more before it subscribes, which can take seconds.
+    eventually(lambda: ask(masters[0], "PUBSUB", "NUMSUB", "b:released")[1], HANG_S)
     api.call(blocker.release)
     block.result(HANG_S)
 
