@@ -48,20 +48,30 @@ def test_a_context_warns_only_if_it_is_used_as_a_bool_and_never_entered(api, mas
         assert not warnings_of(api, correct, **names)
 
 
+@pytest.mark.parametrize("before", ["", "client.lock('free'), "])
+def test_a_refused_try_lock_block_without_as_raises_and_does_not_run(api, masters, before):
+    occupy(masters, "res")
+    client, ran = api.client(masters), []
+    source = f"async with {before}client.try_lock('res'): ran.append(True)"
+    with pytest.raises(NotAcquired, match="if lock:"):
+        warnings_of(api, source, client=client, ran=ran)
+    assert not ran
+    assert not api.call(client.locked, "free")
+
+
 @pytest.mark.parametrize(
-    ("source", "expected"),
+    "source",
     [
-        ("async with client.try_lock('res'): pass", "if lock:"),
-        ("async with client.lock('free'), client.try_lock('res'): pass", "if lock:"),
-        ("async with client.try_lock('res') as lock: assert lock is None", None),
-        ("async with client.try_lock('free'): pass", None),
-        ("await client.acquire('res', 9000, wait=0)", None),
+        "async with client.try_lock('res') as lock: ran.append(lock is None)",
+        "async with client.try_lock('res') as _: ran.append(True)",
+        "async with client.try_lock('free'): ran.append(True)",
     ],
 )
-def test_a_refused_try_lock_block_warns_if_it_has_no_as_clause(api, masters, source, expected):
+def test_a_try_lock_block_runs_if_it_can_check_or_has_the_lock(api, masters, source):
     occupy(masters, "res")
-    text = warnings_of(api, source, client=api.client(masters))
-    assert expected in text if expected else not text
+    ran = []
+    assert not warnings_of(api, source, client=api.client(masters), ran=ran)
+    assert ran == [True]
 
 
 @every_kind
