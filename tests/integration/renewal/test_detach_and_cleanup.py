@@ -1,6 +1,7 @@
 """Extensions and background work after a lock has been detached or has ended."""
 
 import pytest
+from support.fakes import RESET
 from support.helpers import HOUR, all_have, are_clean, eventually, pttls_of
 
 from redlock_fast import NoQuorum
@@ -52,3 +53,28 @@ def test_an_idle_client_stops_restoring_counters_that_no_server_has(masters, mak
     client = make_client(masters, quarantine=True, max_ttl=1000)
     assert client.acquire("a", 1000, wait=20_000).release()
     eventually(lambda: client._session.due_ns() == rules.FOREVER)
+
+
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_detach_replaces_a_known_token_if_an_extension_was_lost(
+    masters, make_client, make_proxy, is_adopted
+):
+    master, proxy = masters[0], make_proxy(masters[0])
+    client = make_client([proxy])
+    lock = client.acquire("a", 5000)
+    old = lock.token
+    if is_adopted:
+        lock = client.adopt("a", lock.detach(), 5000)
+    assert lock.extend()
+
+    def lose_once(data):
+        proxy.up.change = None
+        return RESET
+
+    master.command("ACL", "SETUSER", "default", "-client")  # as behind a proxy: no CLIENT KILL
+    proxy.up.change = lose_once
+    assert lock.extend()
+    adopted = make_client([master]).adopt("a", lock.detach(), HOUR)
+    assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
+    assert master.command("PTTL", "a") > 5000
+    assert adopted.release()
