@@ -45,7 +45,7 @@ class LockView:
         """Schedule the report of the loss to the program. This call must run no user code."""
 
     def _is_abandoned(self) -> bool:
-        """Has the task that holds the lock failed without releasing it?"""
+        """Is the task that has entered the lock's block unable to leave it?"""
         return False
 
     def _is_of_caller(self) -> bool:
