@@ -39,7 +39,7 @@ def test_any_loss_reaches_on_lost_wait_lost_the_log_and_the_block_exit(
     vacate(masters, "deleted")
     observe("max_hold", client, max_hold=1000)
     observe("not renewed", client, renew=False)
-    observe("closed", closed)
+    observe("closed", closed, max_hold=1000)
     observe("closed, not renewed", closed, renew=False)
     api.close(closed)
     observe("no replies", cut_off)  # the lock expires before its renewal times out
