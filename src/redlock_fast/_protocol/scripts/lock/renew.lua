@@ -9,8 +9,9 @@
 -- Replies   1  the key now lasts at least that long
 --           0  the key holds something else, or has another type
 --          -1  there is no such key
+-- Errors   those of includes/confirm_token.lua
 
-include '../includes/require_token.lua'
+include '../includes/confirm_token.lua'
 if type(redis.pcall('pexpire', KEYS[1], ARGV[2], 'gt')) == 'number' then return 1 end
 
 -- The server has refused GT. PTTL is -1 for a key that never expires.
