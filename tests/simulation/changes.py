@@ -20,6 +20,7 @@ CORE = (
     "_locking/chosen_token.py",
     "_locking/fencing.py",
     "_locking/hold.py",
+    "_locking/hold_index.py",
     "_locking/kinds/group.py",
     "_locking/kinds/ownership.py",
     "_locking/kinds/readers.py",
