@@ -2,7 +2,7 @@
 
 import pytest
 from support.facades import HANG_S
-from support.helpers import HOUR, all_have, eventually, keys_of, ms, vacate
+from support.helpers import HOUR, all_have, eventually, keys_of, ms, occupy, vacate
 
 from redlock_fast import LockLost
 
@@ -66,3 +66,91 @@ def test_a_new_grant_after_an_expiry_reports_no_loss(api, masters):
     spent = take(api, client, "acquire", ms(300))
     assert api.call(client.acquire, "job", HOUR, wait=HANG_S * 1000)
     assert (spent.held, client.stats()["lost"]) == (False, 0)
+
+
+# -- queries and releases by token
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_release_token_ends_a_lock_beside_an_expired_one_of_its_name(api, masters, source):
+    client = api.client(masters)
+    spent = take(api, client, "acquire", ms(300))
+    eventually(lambda: not any(keys_of(masters)))
+    lock = api.call(client.acquire_many, ["job"], HOUR)[0]
+    if source != "acquire_many":
+        api.call(lock.release)
+        lock = take(api, client, source)
+    assert api.call(client.release_token, "job", lock.token)
+    assert (spent.held, lock.lost) == (False, True)
+
+
+def test_release_token_ends_both_locks_if_a_client_has_adopted_its_own(api, masters):
+    client = api.client(masters)
+    lock = take(api, client, "acquire")
+    adopted = api.call(client.adopt, "job", lock.token, HOUR)
+    assert (lock.held, adopted.held) == (True, True)
+    assert api.call(client.release_token, "job", lock.token)
+    assert (lock.lost, adopted.lost) == (True, True)
+
+
+QUERIES = {
+    "owned": lambda api, client, lock: api.call(client.owned, lock),
+    "locked": lambda api, client, _: api.call(client.locked, "job"),
+    "holder": lambda api, client, _: api.call(client.holder, "job"),
+}
+
+
+@pytest.mark.parametrize("query", QUERIES)
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_query_ends_a_lock_only_if_a_majority_lacks_its_key(api, masters, source, query):
+    client = api.client(masters)
+    lock, reasons = watched(api, client, masters, source)
+    vacate([masters[0]], "job")
+    assert QUERIES[query](api, client, lock)
+    assert lock.held
+    vacate(masters, "job")
+    assert not QUERIES[query](api, client, lock)
+    assert (lock.held, lock.lost) == (False, True)
+    assert eventually(lambda: reasons) == ["foreign"]
+
+
+@pytest.mark.parametrize("query", QUERIES)
+def test_a_query_ends_a_read_lock_whose_key_is_gone(api, masters, query):
+    client = api.client(masters)
+    block = api.block(client.read_lock("job", HOUR))
+    assert QUERIES[query](api, client, block.lock)
+    eventually(lambda: all(keys_of(masters)))
+    vacate(masters, "job")
+    assert not QUERIES[query](api, client, block.lock)
+    assert block.lock.lost
+    with pytest.raises(LockLost):
+        block.leave()
+
+
+def test_holder_ends_a_lock_whose_key_has_another_token(api, masters):
+    client = api.client(masters)
+    lock, _ = watched(api, client, masters, "acquire")
+    occupy(masters, "job")
+    assert api.call(client.holder, "job")
+    assert lock.lost
+    assert all(keys_of(masters))
+
+
+def test_release_token_ends_a_lock_whose_key_had_the_released_token(api, masters):
+    client = api.client(masters)
+    lock, _ = watched(api, client, masters, "acquire")
+    assert not api.call(client.release_token, "job", "0" * 40)
+    assert lock.held
+    vacate(masters, "job")
+    rival = take(api, api.client(masters), "acquire")
+    assert api.call(client.release_token, "job", rival.token)
+    assert lock.lost
+
+
+@pytest.mark.parametrize("query", QUERIES)
+def test_a_query_reports_no_loss_of_a_lock_that_was_left_to_expire(api, masters, query):
+    client = api.client(masters)
+    spent = take(api, client, "acquire", ms(300))
+    eventually(lambda: not spent.held and not any(keys_of(masters)))
+    assert not QUERIES[query](api, client, spent)
+    assert client.stats()["lost"] == 0

@@ -75,3 +75,21 @@ def test_a_replica_that_shows_another_holder_ends_the_lock(api, address):
     address.stray(client, api.call)
     assert not api.call(lock.extend)
     assert lock.lost
+
+
+# -- queries
+
+
+@pytest.mark.parametrize("query", ["owned", "locked", "holder"])
+def test_a_query_that_a_replica_answers_ends_no_lock(api, address, query):
+    client = api.client([address])
+    lock = api.call(client.acquire, "job", HOUR)
+    address.stray(client, api.call)
+    if query == "owned":
+        with pytest.raises(NoQuorum, match="READONLY"):
+            api.call(client.owned, lock)
+    else:
+        assert not api.call(getattr(client, query), "job")
+    address.come_back(client, api.call)
+    assert lock.held
+    assert api.call(client.owned, lock)

@@ -139,7 +139,7 @@ def test_a_lock_that_another_client_has_released_gets_no_key():
     assert other.run(release_token(other.session, b"k", hold.token))
     MaintenanceThread(world).work(1000)
     assert world.clean()
-    assert world.masters[0].count("script") == 2, "the release, and one query"
+    assert world.masters[0].count("script") == 3, "the release, one query, and the delete of a loss"
 
 
 @pytest.mark.parametrize("is_its_token", [True, False])
