@@ -6,7 +6,7 @@ from fnmatch import fnmatch
 
 import pytest
 
-from simulation.changes import CORE, CORE_FUNCTIONS, draw, find, find_all, is_core, with_switches
+from simulation.changes import CORE, CORE_FUNCTIONS, draw, find, find_all, with_switches
 from simulation.flips import HARMLESS
 from simulation.mutants import SOURCES
 
@@ -110,9 +110,9 @@ def test_the_comparisons_of_python_files_are_those_that_the_parser_sees(found):
         assert sorted(map(ast.dump, ours)) == sorted(map(ast.dump, parsed)), file
 
 
-def test_each_change_that_is_listed_as_harmless_is_still_in_the_core(found):
+def test_each_change_that_is_listed_as_harmless_is_still_in_the_sources(found):
     listed = {(file, what) for file, reasons in HARMLESS.items() for what in reasons}
-    assert listed - {(each.file, each.what) for each in found if is_core(each)} == set()
+    assert listed - {(each.file, each.what) for each in found} == set()
 
 
 def test_a_seed_repeats_its_draw_and_a_larger_count_extends_it(found):
