@@ -2,7 +2,7 @@
 
 from support.world import MS
 
-from redlock_fast._locking.hold import HELD
+from redlock_fast._locking.hold import HELD, LOST
 from redlock_fast._locking.label import token_of
 from redlock_fast._protocol.scripts import QUEUE
 from simulation.server import tokens_in
@@ -14,6 +14,9 @@ REPORT_NS = 10 * MS
 
 def check_locks(world):
     """Locks exclude each other, servers keep them until their deadlines, and losses are final."""
+    for lock in world.locks:
+        if lock.hold.state is LOST and lock.protected:
+            _check_lost(world, lock)
     world.locks = [each for each in world.locks if each.hold.state is HELD and each.protected]
     held, expired = [], []
     for lock in world.locks:
@@ -29,6 +32,19 @@ def check_locks(world):
         due_ns = max(lock.hold.deadline_ns, client.resumed_ns) + REPORT_NS
         if lock.watched and client.running and client.now() > due_ns:
             world.fail(f"{client.name} is not told that {lock.name} has expired")
+
+
+def _check_lost(world, lock):
+    """A lock is lost only at its deadline, or if a server has lost its key.
+
+    A drop-in's lock that is renewed past its deadline may also find that its key has expired.
+    """
+    hold = lock.hold
+    if hold.reason == "expired":
+        if lock.client.now() < hold.deadline_ns:
+            world.fail(f"{lock.name} counts as expired before its deadline")
+    elif not lock.is_lapsed() and not any(lock.secret in server.lost for server in world.servers):
+        world.fail(f"{lock.name} counts as lost, and no server has lost its key")
 
 
 def _check_held(world, lock):
@@ -79,6 +95,8 @@ def check_client_at_rest(world, client):
     for name in ("waiting", "holds", "queues", "callers", "reviews"):
         if getattr(client.session.queues, name):
             world.fail(f"{client.name} keeps waiting state: {name}")
+    if client.session.index.others:
+        world.fail(f"{client.name} still lists a lock")
     if client.subscriber.listeners or client.session.queues.servers.watches:
         world.fail(f"{client.name} still listens to a channel")
 
