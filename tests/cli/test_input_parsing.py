@@ -84,6 +84,7 @@ def test_an_ambiguous_duration_raises_value_error_with_the_reason(text, cause):
     "text",
     [
         *(f"{A}{separator}{B}" for separator in (" ", ",", ", ", " , ", "\r\n", "\xa0")),
+        *(f",{A},{B}", f"{A},,{B}", f'[\n "{A}",\n "{B}",\n]', ",127.0.0.1:1,127.0.0.1:2"),
         *(f"{A},{B},", f"\ufeff{A} {B}\n", f"{A},{B}".upper()),
         *(f'"{A} {B}"', f"'{A}' '{B}'", f'["{A}", "{B}"]', f"“{A}”, “{B}”"),
         *("127.0.0.1:1,127.0.0.1:2", "127.0.0.1:1, 127.0.0.1:2", f"{A} 127.0.0.1:2"),
@@ -93,6 +94,34 @@ def test_server_lists_with_any_common_separator_or_quoting_are_parsed_alike(sett
     assert settings(variable=text) == {"masters": [A, B]}
     assert settings("--master", text) == {"masters": [A, B]}
     assert settings(file=f"masters = '''{text} '''") == {"masters": [A, B]}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(f",,{A}", f",{A},", f"{A},,", f"{A},,,{B}", f"{A},,{B},", f"{A},\n,\n,\n{B}"),
+        *(", , 127.0.0.1:1", f'",,{A}"', f'"{A}",,', f'["{A},", "{B},"]'),
+        *(f"{A}?client_name=cron,,", f"{A}?decode_responses=true, ,"),
+    ],
+)
+def test_a_list_of_servers_with_several_empty_items_is_refused(settings, text):
+    with pytest.raises(ValueError, match=r"^REDLOCK_MASTERS: .*several empty items"):
+        settings(variable=text)
+    with pytest.raises(ValueError, match=r"^--master: .*several empty items"):
+        settings("--master", text)
+    with pytest.raises(ValueError, match=r"^--config .*several empty items"):
+        settings(file=f"masters = '''{text} '''")
+
+
+def test_empty_items_are_counted_across_the_parts_of_a_list(settings):
+    with pytest.raises(ValueError, match="several empty items"):
+        settings("--master", f"{A},", "--master", f",{B}")
+    with pytest.raises(ValueError, match="several empty items"):
+        settings(file=f'masters = ["{A},", ",{B}"]')
+
+
+def test_a_list_of_only_empty_items_leaves_the_servers_to_the_file(settings):
+    assert settings(variable=",,", file=FILE)["masters"] == [A, B]
 
 
 def test_a_comma_after_a_urls_query_string_separates_the_next_server(settings):
@@ -108,6 +137,8 @@ def test_a_comma_after_a_urls_query_string_separates_the_next_server(settings):
         "redis://:Blue,\xa0'Horse' 1@127.0.0.1:1",
         f"{A}?password=Blue, Horse",
         f"{A}?password=a\xa0b,",
+        f"{A}?password=a,,",
+        "redis://:a,,,b@127.0.0.1:1",
     ],
 )
 def test_passwords_with_commas_spaces_or_quotes_in_a_config_file_are_preserved(settings, url):
