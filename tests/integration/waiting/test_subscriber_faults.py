@@ -5,6 +5,7 @@ import time
 
 import pytest
 from support.facades import api_fixture  # noqa: F401
+from support.fakes import PASS
 from support.helpers import HOUR, eventually, occupy, vacate
 from support.world import queue_entries
 
@@ -71,3 +72,29 @@ def test_a_waiter_does_not_miss_its_turn_while_it_subscribes_again(api, master, 
     master.command("EVAL", LEAVE.text, 1, queue, ahead)
     proxy.heal()
     assert waiting.result(0.35)  # its next refresh would come after 0.6 s
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        b"$3000000000\r\n" + b"x" * (2 << 20),
+        b"*100000\r\n" + b"$1000\r\n%s\r\n" % (b"x" * 1000) * 2000,
+        b"%1\r\n*0\r\n:1\r\n",
+    ],
+    ids=["long string", "long array", "array as a key"],
+)
+def test_a_bad_reply_to_a_subscription_ends_its_connection_but_not_the_wait(api, make_fake, reply):
+    subscribed = []
+
+    def answer(command, talk):
+        if command[0] != b"SUBSCRIBE":
+            return PASS
+        subscribed.append(talk)
+        return reply
+
+    fake = make_fake(answer)
+    fake.data[b"a"] = b"rival", math.inf
+    waiting = api.start(api.client([fake]).acquire, "a", HOUR, wait=math.inf)
+    eventually(lambda: subscribed and subscribed[0].writer.is_closing())
+    del fake.data[b"a"]
+    assert waiting.result(20)
