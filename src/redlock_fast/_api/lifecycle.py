@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, Self, SupportsIndex
 
@@ -226,7 +227,7 @@ class ClientLifecycle:
             client = type(self).__new__(type(self))
             ClientLifecycle.__init__(  # a subclass may have another constructor
                 client,
-                options,
+                replace(options, enrolling=True),
                 master_timeout=timeouts,
                 quarantine=True,
                 max_ttl=self._settings.max_ttl_ms,

@@ -92,7 +92,7 @@ cdef class Health:
         if self.refusal is not None and outcome in _UNREACHABLE:    # log this new failure too
             self.refusal = None
             self.reported = False
-        if not self.reported:
+        if not self.reported and not (outcome == "QUARANTINED" and self.locator.options.enrolling):
             self.reported = True
             self.shared.events.append((self.locator.options.address, outcome, cause, reason))
         return 0
