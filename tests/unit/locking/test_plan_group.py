@@ -199,3 +199,34 @@ def test_a_group_whose_first_name_is_granted_too_late_says_so(last_reply):
     with pytest.raises(NoQuorum, match="'a': a quorum granted too late"):
         world.run(group(world))
     assert world.clean()
+
+
+def sets_for_names_freed_after(delays_ms):
+    """Acquire a group whose names are taken for these times. Returns the rounds' SET counts."""
+    names = [f"{i:03}" for i in range(len(delays_ms))]
+    world = taken_for(World(1, retry_delay_ms=2), **dict(zip(names, delays_ms, strict=True)))
+    request = Request(600_000, 500_000 * MS)
+    plan = acquire_all(world.session, request, {name.encode(): name for name in names})
+    counts, run_round = [], world.run_round
+
+    def count_and_run(round):
+        if round.creates:
+            counts.append(round.item_count)
+        run_round(round)
+
+    world.run_round = count_and_run
+    assert [hold.name for hold in world.run(plan) if hold.state is HELD] == names
+    return counts
+
+
+def test_a_group_whose_names_are_freed_one_by_one_sends_sets_in_proportion_to_their_number():
+    assert sum(sets_for_names_freed_after(range(10, 2010, 10))) < 40 * 200
+
+
+def test_a_group_that_has_waited_once_takes_the_other_names_in_one_round():
+    assert sets_for_names_freed_after([10] * 200)[-1] == 199
+
+
+def test_a_group_that_has_waited_often_takes_many_free_names_in_a_few_rounds():
+    counts = sets_for_names_freed_after([*range(10, 110, 10), *[0] * 490])
+    assert counts[-3:] == [16, 128, 346]
