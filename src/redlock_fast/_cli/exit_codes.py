@@ -6,6 +6,7 @@ DONE: Final = 0
 NO: Final = 1  # a negative result: the lock is not held, or `doctor` found a problem
 WRONG_USE: Final = 64
 NO_QUORUM: Final = 69
+INTERNAL_ERROR: Final = 70
 TAKEN: Final = 75  # trying again later may help
 LOST: Final = 79
 # The shell's conventional statuses. Otherwise `run` exits with its command's status.

@@ -28,8 +28,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         descriptor to read the token from; REDLOCK_DEADLINE, until when the lock lasts if it is not
         renewed, in seconds since the start of the machine (the first number of /proc/uptime).
         Exit status: the command's, or 128 and the number of the signal that ended it; 64 wrong use,
-        69 too few servers answer, 75 another client holds the lock, 79 the lock was lost,
-        126 and 127 the command cannot be run.
+        69 too few servers answer, 70 an internal error, 75 another client holds the lock,
+        79 the lock was lost, 126 and 127 the command cannot be run.
         """
     parser.add_argument(
         "name", type=lock_name, nargs="?", metavar="NAME", help="the name of the lock"
