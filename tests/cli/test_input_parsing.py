@@ -204,6 +204,10 @@ def test_config_files_in_different_encodings_and_spellings_give_the_same_setting
         (FILE + '"redis://:pw@127.0.0.1:1" = 1', r"no setting \*\*\*$"),
         (FILE + "RETRIES = 1", "set twice"),
         ("[redlock]\n" + FILE, "table header"),
+        pytest.param(FILE + f'retry_delay = "{"1" * 1_100_000}s"', "is too long", id="huge number"),
+        pytest.param(FILE + f"owner = {'[' * 5000}{']' * 5000}", "too deeply", id="deep nesting"),
+        pytest.param(FILE + 'owner = "' + '\\"' * 100_000, "invalid TOML", id="unclosed string"),
+        pytest.param(FILE + '\\"""\n' * 100_000, "invalid TOML", id="unclosed multi-line strings"),
         (FILE.encode() + b"# caf\xe9", "line 5.*UTF-8"),
     ],
 )
