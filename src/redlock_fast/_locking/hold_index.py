@@ -61,6 +61,13 @@ class HoldIndex:
             found.append(hold)
         return found
 
+    def held(self) -> list[Hold]:
+        """Return all locks that have not ended, even if they have expired."""
+        found = list(self.holds.values())
+        for others in list(self.others.values()):
+            found += others
+        return [hold for hold in found if hold.state is HELD]
+
     def needs_key(self, hold: Hold) -> bool:
         """Would this lock be lost, and not merely expired, if its key were gone?
 
