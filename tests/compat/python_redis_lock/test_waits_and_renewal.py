@@ -1,0 +1,35 @@
+"""python-redis-lock's waiters and renewal outlast what the original's do."""
+
+import pytest
+import redis
+from support.helpers import eventually
+
+from redlock_fast.compat.python_redis_lock import Lock
+
+
+@pytest.fixture
+def server(make_local_masters):
+    return make_local_masters(1)[0]
+
+
+@pytest.fixture
+def client(server):
+    with redis.Redis.from_url(server.url) as client:
+        yield client
+
+
+def test_a_failed_renewal_through_the_client_is_retried_before_the_next_one_is_due(server):
+    class Failing(redis.Redis):
+        failures = 0
+
+        def execute_command(self, *words, **options):
+            if words[0] == "EVALSHA" and self.failures:
+                self.failures -= 1
+                raise redis.ConnectionError
+            return super().execute_command(*words, **options)
+
+    with Failing.from_url(server.url) as client, Lock(client, "res", 1.5, auto_renewal=True):
+        client.failures = 3  # at the usual interval, the third would come after the key's ttl
+        eventually(lambda: not client.failures)
+        assert eventually(lambda: not 0 <= client.pttl("lock:res") < 1000)
+        assert client.exists("lock:res")
