@@ -18,6 +18,14 @@ def client(server):
         yield client
 
 
+@pytest.mark.parametrize("expire", [None, 100])
+def test_a_timeout_of_zero_waits_without_a_limit(server, client, expire):
+    server.command("SET", "lock:res", "rival", "PX", 200)
+    lock = Lock(client, "res", expire)
+    assert lock.acquire(timeout=0)
+    lock.release()
+
+
 def test_a_failed_renewal_through_the_client_is_retried_before_the_next_one_is_due(server):
     class Failing(redis.Redis):
         failures = 0
