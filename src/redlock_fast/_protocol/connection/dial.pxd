@@ -61,6 +61,7 @@ cdef class Dial:
     cdef int prolonged          # how often its handshake was given more time
     cdef bint started           # an address has been tried
     cdef bint is_probe          # this dial is a probe, which only tests whether the server runs
+    cdef bint checks_kill       # the handshake finds out whether the server refuses CLIENT KILL
     cdef list addresses         # the addresses left to try; None until the lookup is done
     cdef str username
     cdef object password        # a Secret, or None

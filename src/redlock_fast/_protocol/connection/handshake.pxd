@@ -20,6 +20,7 @@ cdef enum StepId:   # the keys of `STEPS`
     TRY_EVAL
     TRY_EVALSHA
     TRY_LOAD
+    TRY_KILL
     LOAD
 
 cdef class Handshake:
@@ -32,7 +33,7 @@ cdef class Handshake:
     # learned from the server's replies
     cdef readonly object client_id  # the reply to CLIENT ID, or None
     cdef readonly str run_id        # the server's run ID from INFO, or ""
-    cdef bint refuses_eval, refuses_evalsha
+    cdef bint refuses_eval, refuses_evalsha, refuses_kill
     cdef dict info                  # the fields of the INFO reply that are listed in `FIELDS`
     cdef frozenset members          # the node IDs of its Cluster
     cdef object reader              # the hiredis parser for the reply to CLUSTER SLOTS
