@@ -26,8 +26,7 @@ def server(make_local_masters):
     return make_local_masters(1)[0]
 
 
-def test_a_caller_that_is_already_waiting_gives_up_in_an_outage(server, monkeypatch):
-    monkeypatch.setattr(Lock, "outage_timeout", Lock.outage_timeout)  # the example changes it
+def test_a_caller_that_is_already_waiting_gives_up_in_an_outage(server):
     server.command("SET", "lock:report", "rival", "PX", HOUR)
     # The client's default retries would add random pauses.
     session = {"no_retry": Retry(NoBackoff(), 0)}

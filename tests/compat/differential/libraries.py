@@ -7,6 +7,8 @@ forwarded to its lock.
 import asyncio
 import sys
 
+from redlock_fast.compat import python_redis_lock
+
 NEVER_S = 10**10  # a duration that stands for "never", and is above the native limit
 _BASIC = [("acquire",)] * 5 + [("release",)] * 4
 
@@ -49,7 +51,7 @@ class Library:
 
 class RedisPy(Library):
     original, drop_in, servers = "redis.lock.Lock", "redis_lock", 1
-    timeouts = (100, 200.5, 300, None)
+    timeouts = (100, 200.5, 300, None, None)
     refusals = ((5, "acquire"), (1, "wait", 0.3))
     long_waits = (("wait", 60, 1), ("wait", 60, 0.1))
     calls = (
@@ -80,7 +82,7 @@ class RedisPyAsyncio(RedisPy):
 
 class PythonRedisLock(Library):
     original, drop_in, servers, prefix = "redis_lock.Lock", "python_redis_lock", 1, "lock:"
-    timeouts = (100, 200, 300, None)
+    timeouts = (100, 200, 300, None, None)
     calls = (
         *_BASIC,
         ("block",),
@@ -89,6 +91,8 @@ class PythonRedisLock(Library):
         ("extend", 70),
         ("reset",),
         ("inherit",),
+        ("read_id",),
+        ("release_by_id",),
     )
 
     def __init__(self, module, clients, name, timeout, variant):
@@ -97,9 +101,19 @@ class PythonRedisLock(Library):
             clients[0], name, expire, token, renews, blocking=False
         )
         self.inherit("chosen" if variant else None)
+        self.is_permanent = timeout is None
 
     def inherit(self, token):
-        self.lock = self.make(token)
+        self.lock, self.id = self.make(token), None
+
+    def read_id(self):
+        """Note the `id`, if it is one that the drop-in keeps for the object's later locks."""
+        if self.is_permanent and python_redis_lock.Lock.default_timeout is None:
+            self.id = self.lock.id
+
+    def release_by_id(self):
+        if self.id is not None:
+            self.make(self.id).release()
 
 
 class RedlockPy(Library):

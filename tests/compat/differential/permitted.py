@@ -36,7 +36,7 @@ class Case:
         self.fast = not setup.direct
         self.several = len(step.after[0]) > 1
         self.by_object = name.startswith(("pottery", "glasslion"))
-        self.leased = self.fast and step.before[0][0][1] == -1
+        self.leased = self.fast and setup.lease and step.before[0][0][1] == -1
         self.failing = step.fault in ("outage", "empty restart", "refusal")
         # Whether the servers are still failing when the client has used up its retries.
         self.unreachable = step.fault == "refusal" or (self.failing and not setup.retries)
@@ -92,6 +92,14 @@ class Case:
         """Return the owners (original's, drop-in's) on each server on which they differ."""
         return [(a, b) for (a, _), (b, _) in zip(*self.step.after, strict=True) if a != b]
 
+    def leaves_key_for_ever(self):
+        """Whether only the drop-in has a key, which has no ttl, and which no caller holds."""
+        (theirs, _), (_, ttl) = (row[0] for row in self.step.after)
+        is_granted = self.verb in ("acquire", "wait") and self.ours == "True"
+        # Another task holds the key, and has yet to release it.
+        is_spared = self.name == "redis_py_asyncio" and self.is_stale and self.verb == "release"
+        return theirs is None and ttl == -1 and not is_granted and not is_spared
+
     def repeats_failed_release(self):
         """Whether the object's last acquire or release was a release of its key, which raised."""
         verbs = "acquire", "wait", "block", "inherit", "release"
@@ -99,7 +107,7 @@ class Case:
         return any(
             each.verb == "release"
             and each.results[1] in ERRORS
-            and each.before[1][0][0] == "chosen"
+            and (each.before[1][0][0] == "chosen" or each.before[1][0][1] == -1)
             for each in calls[-1:]
         )
 
@@ -283,7 +291,7 @@ PERMITTED = {
         and not c.step.keys_differ
         and c.repeats_failed_release()
     ),
-    "now expires if its process dies": lambda c: (
+    "expires if its process dies": lambda c: (
         c.leased and c.verb in ("exit", "fork", "freeze") and c.fewer_keys
     ),
     "A release without a reply is no error": lambda c: (
@@ -293,6 +301,7 @@ PERMITTED = {
         and c.ours == "None"
         and not c.more_keys
         and c.step.before[1][0][0] != "chosen"
+        and c.step.before[1][0][1] != -1
     ),
     "A server whose connection has broken can keep the key": lambda c: (
         c.fast
@@ -368,6 +377,6 @@ PERMITTED = {
 def permission(name, setup, steps):
     """Return the key of `PERMITTED` that allows the last step's difference, or None."""
     case = Case(name, setup, steps)
-    if case.ours in ("HANG", "AssertionError", "AttributeError"):
+    if case.ours in ("HANG", "AssertionError", "AttributeError") or case.leaves_key_for_ever():
         return None
     return next((words for words, applies in PERMITTED.items() if applies(case)), None)

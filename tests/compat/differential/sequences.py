@@ -16,8 +16,7 @@ from compat.differential.workers import Process, call_locks
 from support.dropins import PREFIX
 
 STEPS = 25
-# Drop-ins give a lock without a timeout a ttl of 10 s, and keep renewing it. run.py shortens that
-# ttl to LEASE_S, so that renewal and expiry happen within a step.
+# The drop-ins' `default_timeout` in a setup with `lease`: renewal and expiry happen within a step.
 LEASE_S = 0.6
 SHORT_S = 0.5  # a lock timeout that is short enough to expire during a sequence
 CENTURY_MS = 100 * 365 * 86_400_000
@@ -42,6 +41,7 @@ class Setup(NamedTuple):
     decode: bool
     tls: bool
     direct: bool
+    lease: bool = False  # a lock without a timeout gets a renewed ttl
 
 
 class Side(NamedTuple):
@@ -80,7 +80,7 @@ def draw_sequence(library, seed):
     """Return the random setup and steps for `seed`.
 
     One seed in four uses TLS. Another one in four makes the drop-in send through the redis-py
-    client (its direct path). One in five has no faults.
+    client (its direct path). One in five has no faults, and one in three a `default_timeout`.
     """
     draw, rough = random.Random(f"{library.__name__} {seed}"), seed % 5 != 4
     # TLS runs get no short lock timeout: on a busy machine, the original's handshakes outlast it.
@@ -88,6 +88,7 @@ def draw_sequence(library, seed):
     timeouts = [*library.timeouts, NEVER_S, *[SHORT_S] * (rough and not tls)]
     objects = [[(draw.choice(timeouts), draw.random() < 0.5) for _ in "ab"] for _ in "ab"]
     setup = Setup(objects, draw.choice([0, 20]), draw.random() < 0.5, tls, seed % 4 == 2)
+    setup = setup._replace(lease=seed % 3 == 2)
     callers, who, steps = draw.choice([1, 1, 2]), (0, 0), []
     for _ in range(STEPS):
         if draw.random() < 0.3:
@@ -124,6 +125,7 @@ class Play:
 
     def __init__(self, library, setup, sides, servers, admins):
         self.library, self.servers, self.admins = library, servers, admins
+        self.lease = setup.lease
         self.has_closed = False  # a server has closed its connections since the last call
         self.keys = [PREFIX * each.direct + (library.prefix + each.name).encode() for each in sides]
         self.owners = [{None: None, b"rival": "rival", b"chosen": "chosen"} for _ in sides]
@@ -145,25 +147,25 @@ class Play:
         if any(0 <= ms < near_ms for _, ms in step.before[0]):
             time.sleep(max(ms for row in step.before for _, ms in row if ms < 1100) / 1000 + 0.05)
             step.before = self._look(step)
-        is_endless = step.before[0][0][1] == -1
+        is_leased = self.lease and step.before[0][0][1] == -1
         if step.verb in OUTSIDE:
             command, *args = OUTSIDE[step.verb]
             for admin in self.admins[: step.servers]:
                 for key in self.keys:
                     admin.execute_command(command, key, *args)
         elif step.verb in EVENTS:
-            self._event(step, LEASE_S + 0.1 if is_endless else LEASE_S / 2 * (step.verb == "sleep"))
+            self._event(step, LEASE_S + 0.1 if is_leased else LEASE_S / 2 * (step.verb == "sleep"))
         else:
             self._call(step)
         # If the step has given the original's key its first ttl, wait for the drop-in's next
         # renewal, so that the comparison shows whether renewal overwrites that ttl.
-        if is_endless and self._look(step)[0][0][1] > 0:
+        if is_leased and self._look(step)[0][0][1] > 0:
             time.sleep(LEASE_S / 2)
         # If the keys differ, look again after a pause: commands may still be on their way.
         for pause in (0, 0.03, 0.3, 0.4):
             time.sleep(pause)
             step.after = self._look(step)
-            step.keys_differ = _compare(*step.after)
+            step.keys_differ = _compare(*step.after, self.lease)
             if not step.keys_differ:
                 break
 
@@ -259,16 +261,20 @@ class Play:
             self.admins[i].config_set("min-replicas-to-write", 0)
 
 
-def _compare(theirs, ours):
+def _compare(theirs, ours, lease):
     """Return how the two sides' keys differ: "owner", "ttl", or "" if they match.
 
-    Where the original's key has no ttl, the drop-in's may have a renewed ttl of up to `LEASE_S`.
+    With `lease`, the drop-in's key may have a ttl of up to `LEASE_S` where the original's has none.
     All ttls above a century match, because the drop-in clamps them.
     """
     if [owner for owner, _ in theirs] != [owner for owner, _ in ours]:
         return "owner"
     for (_, a), (_, b) in zip(theirs, ours, strict=True):
         apart_ms = abs(min(a, CENTURY_MS) - min(b, CENTURY_MS))
-        if b > LEASE_S * 1000 if a == -1 else b == -1 or apart_ms > 2500:
+        if lease and a == -1:
+            differs = b > LEASE_S * 1000
+        else:
+            differs = (a == -1) != (b == -1) or apart_ms > 2500
+        if differs:
             return "ttl"
     return ""

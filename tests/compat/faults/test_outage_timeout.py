@@ -1,4 +1,4 @@
-"""`outage_timeout` decides how soon a blocking acquire raises, and leaves a wait as it is."""
+"""An outage ends a wait when it would end the original's, or after `outage_timeout`."""
 
 import math
 import time
@@ -30,9 +30,10 @@ def scene(request, server, monkeypatch):
 
 @pytest.fixture
 def lock_of(scene, monkeypatch):
-    def make(client, seconds=0):
+    def make(client, *outage_timeout):
         lock = scene.subject(client).lock
-        monkeypatch.setattr(type(lock), "outage_timeout", seconds, raising=False)
+        for seconds in outage_timeout:
+            monkeypatch.setattr(type(lock), "outage_timeout", seconds)
         return lock
 
     return make
@@ -61,27 +62,48 @@ def test_an_outage_raises_after_that_time_and_the_clients_retries(scene, server,
     assert pauses == [1, 2]
 
 
-@pytest.mark.extra
-@pytest.mark.parametrize("fault", ["stopped", "full"])
-def test_a_waiter_outlasts_an_outage_in_which_a_new_call_fails(scene, server, lock_of, fault):
+def test_a_new_call_raises_at_once_by_default(scene, server, lock_of):
+    lock = lock_of(scene.client(server))
+    server.kill()
+    with Stopwatch() as watch, pytest.raises(redis.ConnectionError):
+        scene.call(lock.acquire)
+    assert watch.ms < SLACK_MS
+
+
+@pytest.mark.parametrize("seconds", [0, pytest.param(1, marks=pytest.mark.extra)])
+def test_an_outage_ends_the_wait_of_each_caller(scene, server, lock_of, seconds):
     client = scene.client(server)
-    waiter, late = lock_of(client), lock_of(client)
+    locks = [lock_of(client, seconds) for _ in range(3)]
+    server.command("SET", scene.kind.key, "rival", "EX", 20)
+    with ThreadPoolExecutor(len(locks)) as pool:
+        calls = [pool.submit(scene.call, lock.acquire) for lock in locks]
+        await_waiter(scene, server)
+        try:
+            with Stopwatch() as watch:
+                server.kill()
+                errors = [call.exception(5) for call in calls]
+        finally:
+            server.restart(keep_data=False)
+    assert all(isinstance(error, redis.ConnectionError) for error in errors)
+    assert seconds * 990 <= watch.ms < seconds * 1000 + 500 + SLACK_MS
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("remedy", ["outage_timeout", "retry"])
+def test_a_waiter_outlasts_a_restart_if_it_is_told_to(scene, server, lock_of, remedy):
+    if remedy == "retry":
+        retry = scene.kind.library.retry.Retry(redis.backoff.ConstantBackoff(0.1), 100)
+        waiter = lock_of(scene.client(server, retry=retry, retry_on_error=[OSError]))
+    else:
+        waiter = lock_of(scene.client(server), 10)
     server.command("SET", scene.kind.key, "rival", "EX", 20)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(scene.call, waiter.acquire)
         await_waiter(scene, server)
-        if fault == "stopped":
-            server.kill()
-        else:
-            server.command("CONFIG", "SET", "maxmemory", 1)
-            time.sleep(0.1 + SLACK_MS / 1000)  # until the waiter has polled
-        try:
-            with Stopwatch() as watch, pytest.raises(redis.RedisError):
-                scene.call(late.acquire)
-        finally:
-            server.restart(keep_data=False)
+        server.kill()
+        time.sleep(0.7)
+        server.restart(keep_data=False)
         assert waiting.result()
-    assert watch.ms < SLACK_MS
 
 
 @pytest.mark.extra

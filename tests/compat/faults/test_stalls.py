@@ -33,8 +33,6 @@ def test_a_blocking_acquire_outlasts_a_call_that_keeps_the_gil(
     monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
     with scene_of(kind) as scene:
         subject = scene.subject(scene.client(masters[0]), seconds=1)
-        if kind in dropins.SINGLE:
-            subject.lock.outage_timeout = 0.4
         if is_connected:
             assert subject.acquire()
             subject.release()
@@ -51,13 +49,8 @@ def test_a_blocking_acquire_outlasts_a_call_that_keeps_the_gil(
 
 
 @pytest.mark.extra
-def test_a_hung_server_is_not_taken_for_a_stall(masters, monkeypatch):
-    """A blocking acquire may repeat its first wait if a stall of its process made that overrun.
-
-    Here the wait overruns `outage_timeout` only because the server hangs for the whole
-    `socket_timeout`. So the acquire must raise after one such timeout, and not wait for a second.
-    """
-    monkeypatch.setattr(Lock, "outage_timeout", 0.4)
+def test_a_hung_server_is_not_taken_for_a_stall(masters):
+    """The acquire raises after one `socket_timeout`, and does not wait for a second."""
     with redis.Redis.from_url(masters[0].url, socket_timeout=1.5) as client:
         lock = Lock(client, "res", 60)
         with lock:

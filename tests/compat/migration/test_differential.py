@@ -109,8 +109,19 @@ def test_only_a_lock_without_a_timeout_may_expire_after_a_failed_release(ttl, re
     step = Step(
         0, 0, 0, "release", [], "outage", 1, (result,) * 2, [held] * 2, [held, free], "owner"
     )
-    setup = Setup([[(None, True)]], retries=0, decode=False, tls=False, direct=False)
+    setup = Setup([[(None, True)]], retries=0, decode=False, tls=False, direct=False, lease=True)
     assert bool(permission("python_redis_lock", setup, [step])) == permitted
+
+
+@pytest.mark.parametrize(
+    ("verb", "result", "ttl", "permitted"),
+    [("acquire", "True", -1, True), ("block", "None", 99_000, True), ("block", "None", -1, False)],
+)
+def test_no_difference_permits_a_key_that_stays_for_ever(verb, result, ttl, permitted):
+    free, results = [(None, -2)], ("ConnectionError", result)
+    step = Step(0, 0, 0, verb, [], "outage", 1, results, [free] * 2, [free, [("p0o0", ttl)]])
+    setup = Setup([[(None, False)]], retries=0, decode=False, tls=False, direct=False)
+    assert bool(permission("redis_py", setup, [step])) == permitted
 
 
 @pytest.mark.parametrize(

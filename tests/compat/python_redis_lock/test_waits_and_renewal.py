@@ -1,8 +1,11 @@
 """python-redis-lock's waiters and renewal outlast what the original's do."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import redis
-from support.helpers import eventually
+from support.helpers import calls_of, eventually, refresh_stats
 
 from redlock_fast.compat.python_redis_lock import Lock
 
@@ -24,6 +27,24 @@ def test_a_timeout_of_zero_waits_without_a_limit(server, client, expire):
     lock = Lock(client, "res", expire)
     assert lock.acquire(timeout=0)
     lock.release()
+
+
+@pytest.mark.extra
+def test_a_waiter_outlasts_a_refusal_of_writes_without_adding_load(server, client):
+    server.command("SET", "lock:res", "rival")
+    lock = Lock(client, "res", 100)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(lock.acquire, timeout=20)
+        eventually(lambda: server.command("EXISTS", "lock:res:redlock-queue"))
+        server.command("CONFIG", "SET", "maxmemory", 1)
+        refresh_stats([server])
+        time.sleep(1.5)
+        calls = sum(calls_of(server).values())
+        server.command("CONFIG", "SET", "maxmemory", 0)
+        server.command("DEL", "lock:res")
+        assert waiting.result()
+    lock.release()
+    assert calls < 150
 
 
 def test_a_failed_renewal_through_the_client_is_retried_before_the_next_one_is_due(server):

@@ -9,7 +9,7 @@ cpdef str why_custom(lock)
 cpdef key_of(lock)
 cpdef ttl_of(lock)
 cpdef bint is_renewed(lock) except -1
-cpdef bint keep(lock, hold) except -1
+cpdef bint keep(lock, held) except -1
 cpdef held_of(lock)
 cpdef drop(lock, held)
 cdef HeldByThread _by_thread(local)

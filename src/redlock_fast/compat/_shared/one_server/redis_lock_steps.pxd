@@ -1,5 +1,11 @@
-from redlock_fast.compat._shared.fast_path.main_api cimport acquire, is_adopted
+from redlock_fast.compat._shared.fast_path.main_api cimport (
+    acquire, is_adopted, is_lock, is_permanent,
+)
 from redlock_fast.compat._shared.one_server.redis_lock_state cimport (
-    can_act, can_release, drop, held_of, is_renewed, key_of, ttl_of,
+    can_act, can_release, drop, held_of, is_renewed, keep, key_of, ttl_of,
 )
 from redlock_fast.compat._shared.fast_path.releases cimport release_now
+
+cdef bint _has_no_ttl(lock, held) except -1
+cdef bint _may_recur(lock, held) except -1
+cdef bint _may_have_moved(lock, held) except -1
