@@ -5,6 +5,7 @@
 The tests come from each package's source distribution, and the package itself from the dependency
 group `peers`. The exit status is 0 only if every test has the same result with both locks, and the
 drop-in takes the fast path exactly where expected. The server is started as in run.py.
+django-redis's default lock must also outlast a stall of its server.
 """
 
 import argparse
@@ -12,6 +13,7 @@ import json
 import os
 import sys
 import tempfile
+import time
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,8 +22,10 @@ import pytest
 from run import PORT, fetch, raise_loopback, run_apart, server
 
 from redlock_fast import compat
+from redlock_fast.testing import LocalMasters
 
 FAST = "fast path"
+STALL_S = 11  # longer than a `default_timeout` of 10 s
 
 
 @dataclass(frozen=True)
@@ -162,6 +166,29 @@ def compare(application):
     return wrong
 
 
+def stall_django_redis():
+    """Stall the server under django-redis's lock, which has no timeout. Return the problems."""
+    compat.install("redis_lock")
+    from django.conf import settings
+    from django.core.cache import cache
+
+    with LocalMasters(1) as servers:
+        backend = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": servers.urls[0]}
+        settings.configure(CACHES={"default": backend})
+        lock = cache.lock("report")
+        lock.acquire()
+        servers.pause(0)
+        time.sleep(STALL_S)
+        servers.resume(0)
+        checks = {
+            "the lock takes the fast path": compat.path_of(lock).fast,
+            "it has no second holder": not cache.lock("report").acquire(blocking=False),
+            "its holder still owns it": lock.owned(),
+        }
+    print(f"django-redis, after a stall of {STALL_S} s: {checks}")
+    return [f"django-redis: expected that {what}" for what, is_so in checks.items() if not is_so]
+
+
 def main():
     known = {each.package: each for each in APPLICATIONS}
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
@@ -177,6 +204,8 @@ def main():
         return run_tests(known[args.names[0]], Path(folder), side)
     sys.stdout.reconfigure(line_buffering=True)
     wrong = [f"{name}: {what}" for name in args.names or known for what in compare(known[name])]
+    if "django-redis" in (args.names or known):
+        wrong += stall_django_redis()
     return "\n".join(wrong) or 0
 
 
