@@ -72,8 +72,7 @@ def test_renewed_locks_take_a_huge_ttl(mixins, masters):
 
 
 @pytest.mark.parametrize("seconds", [10**10, sys.maxsize, sys.float_info.max])
-def test_a_huge_blocking_timeout_outlasts_the_first_wait(seconds, masters, monkeypatch):
-    monkeypatch.setattr(redis_lock.Lock, "outage_timeout", 0.01)
+def test_a_huge_blocking_timeout_outlasts_the_holder(seconds, masters):
     with redis.from_url(masters.urls[0]) as client:
         lock = redis_lock.Lock(client, "res", 100, sleep=0.01, blocking_timeout=seconds)
         client.set("res", "rival", px=150)

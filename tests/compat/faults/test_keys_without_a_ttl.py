@@ -88,6 +88,7 @@ def test_an_unconfirmed_release_raises_and_can_be_repeated(scene, server, make_p
     proxy.heal()
     eventually(lambda: is_served(subject.release))
     assert server.command("PTTL", subject.key) == NO_KEY
+    assert not subject.locked()  # which also awaits python-redis-lock's signal
 
 
 @pytest.mark.parametrize("setting", [("maxclients", 1), ("requirepass", "new")])
@@ -280,7 +281,7 @@ def test_a_lock_with_the_id_of_a_failed_release_is_deleted(signalling, server, m
     eventually(lambda: server.command("PTTL", "lock:res") == NO_KEY)
     with lock:
         assert lock.get_owner_id() == known
-    assert server.command("PTTL", "lock:res") == NO_KEY
+    assert not lock.locked()
 
 
 def test_a_release_deletes_the_key_of_a_direct_acquire_that_got_no_reply(
