@@ -1,0 +1,46 @@
+"""A number as a lock's name gives the original's key, or is refused."""
+
+import enum
+
+import pytest
+from support.dropins import Glasslion, RedlockPy, scene_of
+
+
+class Job(enum.IntEnum):
+    BILLING = 1
+
+
+class Area(enum.IntFlag):
+    NORTH = 1
+
+
+class OrderId(int):
+    """redis-py sends this as it sends an int."""
+
+
+class Traced:
+    """Selects the direct path, as a tracer does."""
+
+    def execute_command(self, *words, **options):
+        return super().execute_command(*words, **options)
+
+
+ACQUIRES = {
+    RedlockPy: lambda module, client, name: module.Redlock([client]).lock(name, 30_000),
+    Glasslion: lambda module, client, name: module.RedLock(name, [client]).acquire(),
+}
+
+
+@pytest.mark.parametrize("kind", ACQUIRES)
+@pytest.mark.parametrize("mixins", [(), (Traced,)], ids=["fast", "direct"])
+def test_an_int_enum_is_refused_with_the_remedy_and_other_ints_are_decimal(kind, mixins, masters):
+    with scene_of(kind) as scene:
+        client = scene.client(masters[0], *mixins)
+        module = scene.subject(client).module
+        for name in Job.BILLING, Area.NORTH:
+            with pytest.raises(TypeError, match=r"int\(name\).*repr\(name\)"):
+                scene.call(ACQUIRES[kind], module, client, name)
+        assert not masters[0].keys()
+        for name in 7, OrderId(8):
+            assert scene.call(ACQUIRES[kind], module, client, name)
+        assert sorted(masters[0].keys()) == [b"7", b"8"]
