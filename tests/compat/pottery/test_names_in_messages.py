@@ -5,6 +5,7 @@ import logging
 import pytest
 from support.dropins import Pottery, scene_of
 
+from redlock_fast.compat._shared.fast_path import fast
 from redlock_fast.compat.pottery import QuorumNotAchieved, Redlock, synchronize
 
 NAME = "order:7\nCRITICAL \x1b[31m"
@@ -27,6 +28,8 @@ def test_a_name_is_escaped_in_each_message(masters, caplog):
             lose()
         masters.kill(0)
         assert not Redlock(**settings).acquire(blocking=False)
+    for client in list(fast._open):  # one that retries a delete would stay open
+        client.close()
     logged = [record.getMessage() for record in caplog.records if record.name == "pottery"]
     texts = logged + caught.value.__notes__
     assert len(texts) == 4  # the wait, the decorated call, the outage and the release

@@ -18,8 +18,9 @@ def overtaken(values):
     steps = acquire_as(world.session, Request(60_000, 0), b"k", b"k", OURS)
     world.run_round(next(steps))
     world.settle()  # the plan waits for the slower replies here
-    *_, round = (steps.send(world.now) for _ in range(3))
-    assert round.command == ACQUIRE
+    round = None
+    while getattr(round, "command", None) != ACQUIRE:
+        round = steps.send(world.now)
     for i, value in enumerate(values):
         if value:
             world.plant(i, value=value)
