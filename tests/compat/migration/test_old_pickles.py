@@ -20,7 +20,6 @@ from support import dropins
 from support.dropins import Prefixing, scene_of
 
 from redlock_fast.compat import (
-    aioredlock,
     path_of,
     python_redis_lock,
     redis_lock,
@@ -45,9 +44,6 @@ def samples():
         "redis_lock": redis_lock.Lock(client, "res", 100, thread_local=False),
         "redis_lock_asyncio": redis_lock_asyncio.Lock(async_client, "res", 100, thread_local=False),
         "python_redis_lock": python_redis_lock.Lock(client, "res", 100, "token", auto_renewal=True),
-        "aioredlock": aioredlock.Lock(
-            aioredlock.Aioredlock([async_client]), "res", "token", 9, True
-        ),
         "own script": redis_lock.Lock(client, "res", 100, thread_local=False),
     }
     made["redis_lock"].local.token = made["redis_lock_asyncio"].local.token = b"token"
@@ -96,17 +92,6 @@ def test_a_lock_releases_its_token_and_is_acquired_again(kind, load, masters):
         assert not masters[0].command("EXISTS", kind.key)
 
 
-def test_an_aioredlock_lock_is_released_and_its_manager_locks_again(load, masters):
-    masters[0].command("SET", "shop:res", "token")
-    with scene_of(dropins.Aioredlock) as scene:
-        lock = load("aioredlock", scene.client(masters[0], Prefixing))
-        assert lock.valid
-        scene.call(lock.release)
-        assert scene.call(lock.lock_manager.lock, "res", 100).valid
-        scene.call(lock.lock_manager.destroy)
-        assert not masters[0].keys()
-
-
 def test_an_assigned_script_and_auto_renewal_are_kept(load, masters):
     with redis.from_url(masters.urls[0]) as client:
         assert "script" in path_of(load("own script", client)).reason
@@ -136,16 +121,13 @@ import functools, pickle, sys
 from unittest import mock
 import redlock_fast.compat.redlock
 with mock.patch.dict(sys.modules):
-    from redlock_fast.compat import aioredlock, redis_lock
+    from redlock_fast.compat import redis_lock
 import redlock_fast.compat.redis_lock
 from redlock_fast.compat._shared.one_server.redis_lock_state import Held
-from redlock_fast.compat.aioredlock import AsyncDirect
-for kind in Held, AsyncDirect:
-    assert kind.__module__ in sys.modules
-    assert pickle.loads(pickle.dumps(kind)) is kind
-    path = [*kind.__module__.split(".")[1:], kind.__name__]
-    assert functools.reduce(getattr, path, redlock_fast) is kind
-assert sys.modules["redlock_fast.compat._shared.direct"].AsyncDirect is AsyncDirect
+assert Held.__module__ in sys.modules
+assert pickle.loads(pickle.dumps(Held)) is Held
+path = [*Held.__module__.split(".")[1:], Held.__name__]
+assert functools.reduce(getattr, path, redlock_fast) is Held
 """
 
 
