@@ -1,1 +1,0 @@
-"""What only the drop-ins for Redlock share: redlock-py, redlock, pottery and aioredlock."""
