@@ -71,6 +71,22 @@ def test_a_task_that_outlives_its_parents_lock_does_not_enter_the_next_one(lock,
     assert not run(main())
 
 
+@pytest.mark.timing
+def test_a_task_whose_lock_has_expired_still_leaves_it_after_a_refusal(lock, masters, run):
+    async def main():
+        lock.ttl = 300
+        assert lock.acquire()
+        await asyncio.sleep(0.3)
+        masters[0].command("SET", "res", "rival")
+        assert not lock.acquire()
+        assert lock.release() is None
+        masters[0].flush()
+        lock.ttl = 60_000
+        assert await enter(lock)
+
+    run(main())
+
+
 def test_the_holder_enters_from_another_context(lock, run):
     def nest():
         with lock:
