@@ -101,9 +101,7 @@ def test_a_fetched_lock_outlasts_the_manager_that_has_extended_it(masters, run, 
 
 @both_paths
 @both_other_paths
-def test_destroy_releases_its_expired_lock_that_was_found_again(masters, run, path, other_path):
-    """Other code has kept the key beyond the lock's own deadline."""
-
+def test_destroy_releases_its_lost_lock_that_was_found_again(masters, run, path, other_path):
     async def main():
         async with manager_of(masters, other_path) as other:
             async with manager_of(masters, path) as worker:
@@ -112,7 +110,7 @@ def test_destroy_releases_its_expired_lock_that_was_found_again(masters, run, pa
                     master.command("SET", "res", "rival")
                 with pytest.raises(LockAcquiringError):
                     await lock.extend()
-                await asyncio.sleep(0)
+                assert await worker.is_locked("res")  # this follows the lost lock's deletes
                 for master in masters:
                     master.command("SET", "res", lock.id, "EX", 60)
                 await other.extend(lock)
