@@ -2,7 +2,7 @@
 
 import pytest
 from support.plans import rest_of
-from support.world import ACQUIRE, World
+from support.world import ACQUIRE, MS, World
 
 from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.request import Contract, Request
@@ -47,6 +47,16 @@ def test_a_refused_set_deletes_only_its_own_keys_and_none_of_a_quorum(found, is_
     assert (world.run(rest_of(steps, world)) is not None) is is_granted
     world.settle()
     assert world.values() == left
+
+
+def test_a_split_vote_does_not_wait_for_a_hung_master():
+    world = World(3)
+    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    world.plant(0)
+    world.masters[2].delay_ns = 60_000 * MS
+    began = world.now
+    assert world.run(acquire_as(world.session, Request(60_000, 0), b"k", b"k", OURS)) is None
+    assert world.now - began < 10 * MS
 
 
 def test_a_set_that_lacks_a_quorum_of_replies_spares_the_key_that_has_refused_it():
