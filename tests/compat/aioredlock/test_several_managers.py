@@ -83,6 +83,19 @@ def test_another_manager_unlocks_a_lock_and_ends_its_renewal(
 
 
 @both_paths
+def test_an_identifier_that_is_no_str_finds_and_acquires_no_lock(masters, run, path):
+    async def main():
+        async with manager_of(masters, path) as manager:
+            await manager.lock("res", 20)
+            with pytest.raises(TypeError, match="lock_identifier: expected a str, not NoneType"):
+                await manager.get_lock("res", None)
+            with pytest.raises(TypeError, match="lock_identifier: expected a str, not bytes"):
+                await manager.lock("other", 20, b"worker")
+
+    run(main())
+
+
+@both_paths
 @both_other_paths
 def test_a_fetched_lock_outlasts_the_manager_that_has_extended_it(masters, run, path, other_path):
     async def main():
