@@ -14,7 +14,8 @@ from redlock_fast import Redlock
 from redlock_fast._cli.exit_codes import DONE, NO
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.settings import add_prefix, client_settings, reading
-from redlock_fast._cli.text import decode, name_bytes, shown_name, stored_name, unquote
+from redlock_fast._cli.text import decode, name_bytes, shown_name, stored_name
+from redlock_fast._config.values import trimmed
 
 _MAX_BYTES = 4096
 # A token of this library, with or without a label. In a terminal, redis-cli prints it in quotes.
@@ -71,7 +72,7 @@ def _tokens(data: bytes, key: bytes) -> list[bytes]:
     """Return the tokens to try: cleaned up, then verbatim, as other libraries allow any token."""
     exact = cleaned = data.rstrip(b"\r\n")
     with suppress(ValueError):  # binary input stays as it is
-        cleaned = unquote(decode(data)).encode()
+        cleaned = trimmed(decode(data)).encode()
     if cleaned in (b"", b"(nil)"):
         raise ValueError(
             f"no token was given; if it comes from GET, check the key {shown_name(key, repr)}"
