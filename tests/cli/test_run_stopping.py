@@ -80,7 +80,7 @@ def child():
 
 def test_a_hidden_child_counts_only_if_it_may_be_signalled(child, monkeypatch):
     """Otherwise `run` would wait for another user's daemon, which it cannot end."""
-    from redlock_fast._cli.run.processes import descendants
+    from redlock_fast._cli.commands.run.processes import descendants
 
     def refuse(pid, number):
         raise PermissionError
@@ -94,7 +94,7 @@ def test_a_hidden_child_counts_only_if_it_may_be_signalled(child, monkeypatch):
 
 
 def test_children_are_found_on_a_kernel_that_does_not_list_them(child, monkeypatch, tmp_path):
-    from redlock_fast._cli.run import processes
+    from redlock_fast._cli.commands.run import processes
 
     monkeypatch.setattr(processes, "Path", lambda path: Path(tmp_path, "missing"))
     assert child in processes.descendants()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redlock_fast._cli.doctor.registry import WARNING, Case, register
+from redlock_fast._cli.commands.doctor.registry import WARNING, Case, register
 
 
 @register(

@@ -12,15 +12,15 @@ import ssl
 from functools import partial
 from statistics import median_low
 
-from redlock_fast._cli.doctor import replica_checks  # noqa: F401 - it registers its checks
-from redlock_fast._cli.doctor.acl_checks import (
+from redlock_fast._cli.commands.doctor import replica_checks  # noqa: F401 - it registers its checks
+from redlock_fast._cli.commands.doctor.acl_checks import (
     allows_quarantine,
     grant_lookups,
     permissions,
     renamed_commands,
 )
-from redlock_fast._cli.doctor.aof_checks import DISABLE_DEFAULT_USER
-from redlock_fast._cli.doctor.registry import (
+from redlock_fast._cli.commands.doctor.aof_checks import DISABLE_DEFAULT_USER
+from redlock_fast._cli.commands.doctor.registry import (
     CHECKS,
     DANGER,
     NOTE,

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 
+from redlock_fast._cli.commands.doctor.registry import DANGER, NOTE, Case, register
 from redlock_fast._cli.default_user import REPLAYED
-from redlock_fast._cli.doctor.registry import DANGER, NOTE, Case, register
 
 # The ranges of affected versions, each from its first to the first with the fix
 # (redis/redis#14545, valkey-io/valkey#3984). A branch without a known fix counts as affected.
