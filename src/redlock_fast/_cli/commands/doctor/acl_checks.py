@@ -116,9 +116,9 @@ def allows_quarantine(case: Case) -> bool:
 
 @register(
     DANGER,
-    "Locks that need these permissions are not granted, or not released.",
-    lambda case: _grant(_required(case), case),
-    _RIGHTS,
+    why="Locks that need these permissions are not granted, or not released.",
+    remedy=lambda case: _grant(_required(case), case),
+    cost=_RIGHTS,
 )
 def permissions(case: Case) -> str:
     """Describe the required ACL rules that are missing."""
@@ -127,9 +127,9 @@ def permissions(case: Case) -> str:
 
 @register(
     DANGER,
-    "Without them locks are not granted, or not released.",
-    "remove rename-command from the server's configuration, and use ACLs instead",
-    "The server has to restart.",
+    why="Without them locks are not granted, or not released.",
+    remedy="remove rename-command from the server's configuration, and use ACLs instead",
+    cost="The server has to restart.",
 )
 def renamed_commands(case: Case) -> str:
     """Describe the required commands that the server does not know."""
@@ -139,9 +139,9 @@ def renamed_commands(case: Case) -> str:
 
 @register(
     NOTE,
-    "Waiting clients have to poll, or less is cleaned up after a broken connection.",
-    partial(_grant, _OPTIONAL),
-    f"{_RIGHTS} With +client|kill it can disconnect any client.",
+    why="Waiting clients have to poll, or less is cleaned up after a broken connection.",
+    remedy=partial(_grant, _OPTIONAL),
+    cost=f"{_RIGHTS} With +client|kill it can disconnect any client.",
 )
 def _optional_permissions(case: Case) -> str:
     return _lacks(_OPTIONAL, case)
@@ -149,9 +149,9 @@ def _optional_permissions(case: Case) -> str:
 
 @register(
     NOTE,
-    "Waiting clients cannot use the queue, so they do not get a lock in order of arrival.",
-    partial(_grant, _WAIT_QUEUE),
-    _RIGHTS,
+    why="Waiting clients cannot use the queue, so they do not get a lock in order of arrival.",
+    remedy=partial(_grant, _WAIT_QUEUE),
+    cost=_RIGHTS,
 )
 def _wait_queue(case: Case) -> str:
     return _lacks(_WAIT_QUEUE, case)
@@ -159,9 +159,9 @@ def _wait_queue(case: Case) -> str:
 
 @register(
     NOTE,
-    "Releases and renewals cost the server more CPU time than they need to.",
-    partial(_grant, _COMBINED_RELEASES),
-    _RIGHTS,
+    why="Releases and renewals cost the server more CPU time than they need to.",
+    remedy=partial(_grant, _COMBINED_RELEASES),
+    cost=_RIGHTS,
 )
 def _combined_releases(case: Case) -> str:
     return _lacks(_COMBINED_RELEASES, case)
@@ -173,7 +173,11 @@ _HANDSHAKES = (
 
 
 @register(
-    NOTE, _HANDSHAKES, partial(_grant, _CLUSTER_LOOKUPS), _RIGHTS, page="Sentinel and Cluster"
+    NOTE,
+    why=_HANDSHAKES,
+    remedy=partial(_grant, _CLUSTER_LOOKUPS),
+    cost=_RIGHTS,
+    page="Sentinel and Cluster",
 )
 def _cluster_lookups(case: Case) -> str:
     needed = case.master.configured.sharded and case.master.options.tls is not None
@@ -192,9 +196,9 @@ def _grant_on_sentinels(case: Case) -> str:
 
 @register(
     NOTE,
-    _HANDSHAKES,
-    _grant_on_sentinels,
-    _RIGHTS,
+    why=_HANDSHAKES,
+    remedy=_grant_on_sentinels,
+    cost=_RIGHTS,
     page="Sentinel and Cluster",
     servers=lambda case: [sentinel.address for sentinel in case.master.denied_by_sentinels],
 )
@@ -205,9 +209,9 @@ def _sentinel_lookups(case: Case) -> str:
 
 @register(
     NOTE,
-    "The user may not ask for this, or the server does not reply.",
-    "run doctor once as an administrator, or check these in the provider's console",
-    "None. Do not grant the application +config|get for this: it can reveal passwords.",
+    why="The user may not ask for this, or the server does not reply.",
+    remedy="run doctor once as an administrator, or check these in the provider's console",
+    cost="None. Do not grant the application +config|get for this: it can reveal passwords.",
 )
 def _not_checked(case: Case) -> str:
     if not case.master.answers:

@@ -55,9 +55,9 @@ def _remedy(case: Case) -> str:
 
 @register(
     DANGER,
-    "A restart drops renewals of held locks, and other clients get them.",
-    _remedy,
-    "Any client that still logs in as the default user is locked out.",
+    why="A restart drops renewals of held locks, and other clients get them.",
+    remedy=_remedy,
+    cost="Any client that still logs in as the default user is locked out.",
     page="One server in production",
 )
 def _aof_replay(case: Case) -> str:
@@ -68,9 +68,10 @@ def _aof_replay(case: Case) -> str:
 
 @register(
     NOTE,
-    "A restart drops the renewals of locks with other names, and other clients get those locks.",
-    "run doctor again with --prefix, and the start of your locks' names",
-    "None.",
+    why="A restart drops the renewals of locks with other names, and other clients get those "
+    "locks.",
+    remedy="run doctor again with --prefix, and the start of your locks' names",
+    cost="None.",
     page="One server in production",
 )
 def _aof_prefix(case: Case) -> str:

@@ -79,9 +79,9 @@ def _with_quarantine(cost: str, case: Case) -> str:
 
 @register(
     DANGER,
-    "Two names of one server, or two databases, fail together: a majority may be one machine.",
-    "leave one of them out",
-    _NEW_LIST,
+    why="Two names of one server, or two databases, fail together: a majority may be one machine.",
+    remedy="leave one of them out",
+    cost=_NEW_LIST,
     replicas=False,
     page="Setting up the servers",
 )
@@ -97,9 +97,9 @@ def _same_server(case: Case) -> str:
 
 @register(
     DANGER,
-    "With this URL the client does not follow a failover, and two servers can grant one lock.",
-    "use redis+sentinel://SENTINEL,SENTINEL,SENTINEL/SERVICE",
-    "Clients must be able to reach the Sentinels.",
+    why="With this URL the client does not follow a failover, and two servers can grant one lock.",
+    remedy="use redis+sentinel://SENTINEL,SENTINEL,SENTINEL/SERVICE",
+    cost="Clients must be able to reach the Sentinels.",
     page="Sentinel and Cluster",
 )
 def _sentinel(case: Case) -> str:
@@ -112,9 +112,9 @@ def _sentinel(case: Case) -> str:
 
 @register(
     DANGER,
-    "With these settings it grants no locks.",
-    "use redis+cluster://NODE,NODE,NODE, without a quarantine",
-    "Clients must be able to reach every node.",
+    why="With these settings it grants no locks.",
+    remedy="use redis+cluster://NODE,NODE,NODE, without a quarantine",
+    cost="Clients must be able to reach every node.",
     replicas=False,
     page="Sentinel and Cluster",
 )
@@ -129,13 +129,13 @@ def _cluster(case: Case) -> str:
 
 @register(
     WARNING,
-    "A promoted replica may lack the latest locks, and grants them again.",
-    partial(
+    why="A promoted replica may lack the latest locks, and grants them again.",
+    remedy=partial(
         _or_quarantine,
         "use three independent servers, or pass --ignore failover if a rare second holder does no "
         "harm",
     ),
-    partial(_with_quarantine, _MORE_SERVERS),
+    cost=partial(_with_quarantine, _MORE_SERVERS),
     replicas=False,
 )
 def _failover(case: Case) -> str:
@@ -148,9 +148,9 @@ def _failover(case: Case) -> str:
 
 @register(
     WARNING,
-    "While one shard is down or fails over, the others grant and renew no locks either.",
-    "CONFIG SET cluster-require-full-coverage no",
-    "While a shard is down, other applications keep running without its keys.",
+    why="While one shard is down or fails over, the others grant and renew no locks either.",
+    remedy="CONFIG SET cluster-require-full-coverage no",
+    cost="While a shard is down, other applications keep running without its keys.",
     page="Sentinel and Cluster",
 )
 def _full_coverage(case: Case) -> str:
@@ -160,7 +160,11 @@ def _full_coverage(case: Case) -> str:
 
 
 @register(
-    DANGER, "It takes no writes, so it grants no locks.", _INDEPENDENT, _NEW_LIST, replicas=False
+    DANGER,
+    why="It takes no writes, so it grants no locks.",
+    remedy=_INDEPENDENT,
+    cost=_NEW_LIST,
+    replicas=False,
 )
 def _replica(case: Case) -> str:
     return "it is a replica" if case.info.get("role") == "slave" else ""
@@ -168,9 +172,9 @@ def _replica(case: Case) -> str:
 
 @register(
     WARNING,
-    "Hosted services promote replicas automatically, and a replica may lack the latest locks.",
-    f"{_INDEPENDENT}; or pass --ignore replicas if they are never promoted",
-    _MORE_SERVERS,
+    why="Hosted services promote replicas automatically, and a replica may lack the latest locks.",
+    remedy=f"{_INDEPENDENT}; or pass --ignore replicas if they are never promoted",
+    cost=_MORE_SERVERS,
     page="Setting up the servers",
 )
 def _replicas(case: Case) -> str:
@@ -180,9 +184,9 @@ def _replicas(case: Case) -> str:
 
 @register(
     NOTE,
-    "Locks that a replica had not received when it became a master are granted again.",
-    _INDEPENDENT,
-    _MORE_SERVERS,
+    why="Locks that a replica had not received when it became a master are granted again.",
+    remedy=_INDEPENDENT,
+    cost=_MORE_SERVERS,
 )
 def _promoted(case: Case) -> str:
     # A primary with replicas also has this offset after it restarts from a snapshot.
@@ -192,9 +196,9 @@ def _promoted(case: Case) -> str:
 
 @register(
     WARNING,
-    "The library is tested from Redis 6.2 on.",
-    "install a newer version",
-    "The server has to restart.",
+    why="The library is tested from Redis 6.2 on.",
+    remedy="install a newer version",
+    cost="The server has to restart.",
     page="Platforms",
 )
 def _version(case: Case) -> str:
@@ -241,9 +245,9 @@ def _peak(case: Case) -> int:
 
 @register(
     DANGER,
-    "When memory is short, it drops held locks, and other clients get them.",
-    _stop_evicting,
-    _NO_EVICTION,
+    why="When memory is short, it drops held locks, and other clients get them.",
+    remedy=_stop_evicting,
+    cost=_NO_EVICTION,
 )
 def _eviction(case: Case) -> str:
     policy = _eviction_policy(case)
@@ -255,9 +259,10 @@ def _eviction(case: Case) -> str:
 
 @register(
     WARNING,
-    "It may evict held locks: most hosted services evict keys by default.",
-    "check that the provider's console shows noeviction, then pass --ignore eviction-unknown",
-    _NO_EVICTION,
+    why="It may evict held locks: most hosted services evict keys by default.",
+    remedy="check that the provider's console shows noeviction, then pass "
+    "--ignore eviction-unknown",
+    cost=_NO_EVICTION,
 )
 def _eviction_unknown(case: Case) -> str:
     if case.master.refusal or "maxmemory_policy" in case.info:
@@ -278,9 +283,10 @@ def _eviction_policy(case: Case) -> str | None:
 
 @register(
     WARNING,
-    "When the machine has no memory left, its kernel may kill the server.",
-    _set_limit,
-    "At the limit, which is over twice the peak so far, the server refuses writes or evicts keys.",
+    why="When the machine has no memory left, its kernel may kill the server.",
+    remedy=_set_limit,
+    cost="At the limit, which is over twice the peak so far, the server refuses writes or "
+    "evicts keys.",
 )
 def _maxmemory(case: Case) -> str:
     return "maxmemory is 0" if case.info.get("maxmemory") == 0 else ""
@@ -288,9 +294,9 @@ def _maxmemory(case: Case) -> str:
 
 @register(
     WARNING,
-    "A full server grants no locks.",
-    "raise maxmemory with CONFIG SET, or delete other data",
-    "A limit above the memory of the machine or container lets the kernel kill the server.",
+    why="A full server grants no locks.",
+    remedy="raise maxmemory with CONFIG SET, or delete other data",
+    cost="A limit above the memory of the machine or container lets the kernel kill the server.",
 )
 def _memory_full(case: Case) -> str:
     return _share(case.info.get("used_memory"), case.info.get("maxmemory"), "maxmemory")
@@ -298,9 +304,13 @@ def _memory_full(case: Case) -> str:
 
 @register(
     DANGER,
-    "After a restart it has forgotten who holds what, and grants held locks again.",
-    partial(_or_quarantine, f"CONFIG SET appendonly yes\nCONFIG SET appendfsync always\n{_KEEP}"),
-    partial(_with_quarantine, f"The server forks, and needs disk space for all its data. {_SYNC}"),
+    why="After a restart it has forgotten who holds what, and grants held locks again.",
+    remedy=partial(
+        _or_quarantine, f"CONFIG SET appendonly yes\nCONFIG SET appendfsync always\n{_KEEP}"
+    ),
+    cost=partial(
+        _with_quarantine, f"The server forks, and needs disk space for all its data. {_SYNC}"
+    ),
 )
 def _persistence(case: Case) -> str:
     off = case.info.get("aof_enabled") == 0 and not case.settings["quarantine"]
@@ -309,12 +319,12 @@ def _persistence(case: Case) -> str:
 
 @register(
     WARNING,
-    "After a power cut it has forgotten the latest locks, and grants them again.",
-    partial(
+    why="After a power cut it has forgotten the latest locks, and grants them again.",
+    remedy=partial(
         _or_quarantine,
         f"CONFIG SET appendfsync always\nCONFIG SET no-appendfsync-on-rewrite no\n{_KEEP}",
     ),
-    partial(_with_quarantine, _SYNC),
+    cost=partial(_with_quarantine, _SYNC),
 )
 def _fsync(case: Case) -> str:
     if case.info.get("aof_enabled") != 1 or case.settings["quarantine"]:
@@ -337,10 +347,10 @@ def _known_run(case: Case) -> tuple[str, int] | None:
 
 @register(
     DANGER,
-    "A client without the quarantine of the others gets locks that they hold; one with another "
+    why="A client without the quarantine of the others gets locks that they hold; one with another "
     "max_ttl gets none.",
-    "give all clients the same quarantine and max_ttl",
-    "A client with a quarantine rejects a ttl above max_ttl.",
+    remedy="give all clients the same quarantine and max_ttl",
+    cost="A client with a quarantine rejects a ttl above max_ttl.",
     replicas=False,
     page="Setting up the servers",
 )
@@ -356,9 +366,10 @@ def _other_settings(case: Case) -> str:
 
 @register(
     WARNING,
-    "It has no vote: if that is so for too many servers, there are no locks.",
-    "wait; only if no client has ever held a lock on any of the servers, run redlock-fast enroll",
-    "Waiting takes max_ttl and a tenth. Enrolling used servers can grant a held lock again.",
+    why="It has no vote: if that is so for too many servers, there are no locks.",
+    remedy="wait; only if no client has ever held a lock on any of the servers, "
+    "run redlock-fast enroll",
+    cost="Waiting takes max_ttl and a tenth. Enrolling used servers can grant a held lock again.",
     replicas=False,
     page="Setting up the servers",
 )
@@ -400,9 +411,9 @@ def _off(ahead_s: float, error_s: float) -> str:
 
 @register(
     WARNING,
-    "When a clock is set forward, all locks of that server end at once.",
-    "have NTP correct the server's clock in small steps",
-    "That takes time, but one large step makes locks expire early or late.",
+    why="When a clock is set forward, all locks of that server end at once.",
+    remedy="have NTP correct the server's clock in small steps",
+    cost="That takes time, but one large step makes locks expire early or late.",
 )
 def _clock(case: Case) -> str:
     off = _off(case.master.ahead_s - _median_offset(case), case.master.error_s)
@@ -411,9 +422,9 @@ def _clock(case: Case) -> str:
 
 @register(
     WARNING,
-    "Fences may come from it, and certificates are checked by it.",
-    "have NTP correct this machine's clock",
-    "None for locks: clients measure their deadlines with another clock.",
+    why="Fences may come from it, and certificates are checked by it.",
+    remedy="have NTP correct this machine's clock",
+    cost="None for locks: clients measure their deadlines with another clock.",
     together=True,
 )
 def _own_clock(case: Case) -> str:
@@ -431,9 +442,9 @@ def _reply_limit(case: Case) -> tuple[int, str]:
 
 @register(
     WARNING,
-    "A server that does not reply in time has no vote.",
-    "set master_timeout to several round trips",
-    "Calls wait that long for a server that does not reply.",
+    why="A server that does not reply in time has no vote.",
+    remedy="set master_timeout to several round trips",
+    cost="Calls wait that long for a server that does not reply.",
 )
 def _latency(case: Case) -> str:
     ms, (limit, words) = case.master.round_trip_ms, _reply_limit(case)
@@ -442,9 +453,9 @@ def _latency(case: Case) -> str:
 
 @register(
     WARNING,
-    "While it runs one, it answers no client: locks are late, or fail.",
-    "find them with SLOWLOG GET, remove their cause, then run SLOWLOG RESET",
-    "The reset deletes the log for all its readers.",
+    why="While it runs one, it answers no client: locks are late, or fail.",
+    remedy="find them with SLOWLOG GET, remove their cause, then run SLOWLOG RESET",
+    cost="The reset deletes the log for all its readers.",
     replicas=False,
 )
 def _slow_commands(case: Case) -> str:
@@ -457,9 +468,9 @@ def _slow_commands(case: Case) -> str:
 
 @register(
     WARNING,
-    "Clients cannot connect after that.",
-    "renew the certificate",
-    "Clients must trust the new certificate's authority.",
+    why="Clients cannot connect after that.",
+    remedy="renew the certificate",
+    cost="Clients must trust the new certificate's authority.",
 )
 def _certificate(case: Case) -> str:
     days = (case.master.certificate_s or 1e9) / 86_400
@@ -483,9 +494,9 @@ def _is_remote(case: Case) -> bool:
 
 @register(
     WARNING,
-    "Any program that reaches it can delete locks.",
-    f"{DISABLE_DEFAULT_USER}; with fewer rights, a restart can lose locks",
-    "Any client that still has no password is locked out.",
+    why="Any program that reaches it can delete locks.",
+    remedy=f"{DISABLE_DEFAULT_USER}; with fewer rights, a restart can lose locks",
+    cost="Any client that still has no password is locked out.",
     page="One server in production",
 )
 def _no_password(case: Case) -> str:
@@ -499,9 +510,9 @@ def _no_password(case: Case) -> str:
 
 @register(
     NOTE,
-    "Passwords and the tokens of locks can be read on the way.",
-    "use rediss://, and have certificates checked, unless you trust the network",
-    "The server needs a certificate, and connecting takes longer.",
+    why="Passwords and the tokens of locks can be read on the way.",
+    remedy="use rediss://, and have certificates checked, unless you trust the network",
+    cost="The server needs a certificate, and connecting takes longer.",
     page="Connections",
 )
 def _plain_text(case: Case) -> str:
@@ -514,10 +525,10 @@ def _plain_text(case: Case) -> str:
 
 @register(
     NOTE,
-    "No lock is renewed while C code holds the GIL, so one long call can lose a lock.",
-    "remove that cause: native TLS needs Linux, and a Python with OpenSSL as a shared library\n"
-    "or set the ttl to several times the longest call",
-    "With a longer ttl, a crashed holder blocks the others for longer.",
+    why="No lock is renewed while C code holds the GIL, so one long call can lose a lock.",
+    remedy="remove that cause: native TLS needs Linux, and a Python with OpenSSL as a shared "
+    "library\nor set the ttl to several times the longest call",
+    cost="With a longer ttl, a crashed holder blocks the others for longer.",
 )
 def _tls_fallback(case: Case) -> str:
     tls = case.master.options.tls
@@ -527,9 +538,9 @@ def _tls_fallback(case: Case) -> str:
 
 @register(
     WARNING,
-    "When it has too many, new clients get no locks.",
-    "raise maxclients with CONFIG SET, or close connections: CLIENT LIST shows them",
-    "Each connection takes memory and a file descriptor on the server.",
+    why="When it has too many, new clients get no locks.",
+    remedy="raise maxclients with CONFIG SET, or close connections: CLIENT LIST shows them",
+    cost="Each connection takes memory and a file descriptor on the server.",
 )
 def _connections(case: Case) -> str:
     most = case.info.get("maxclients", case.master.config.get("maxclients"))
@@ -538,9 +549,9 @@ def _connections(case: Case) -> str:
 
 @register(
     NOTE,
-    "It closes connections that are idle for so long: the next lock has to wait for a new one.",
-    "CONFIG SET timeout 0",
-    "Connections that other applications leak stay open, and count towards maxclients.",
+    why="It closes connections that are idle for so long: the next lock has to wait for a new one.",
+    remedy="CONFIG SET timeout 0",
+    cost="Connections that other applications leak stay open, and count towards maxclients.",
     page="Connections",
 )
 def _idle_timeout(case: Case) -> str:
@@ -553,9 +564,9 @@ def _idle_timeout(case: Case) -> str:
 
 @register(
     WARNING,
-    "The last one can fail too, and each lock waits for one more, without a gain.",
-    "add a server, or leave one out",
-    "All clients need the new list of servers.",
+    why="The last one can fail too, and each lock waits for one more, without a gain.",
+    remedy="add a server, or leave one out",
+    cost="All clients need the new list of servers.",
     together=True,
 )
 def _even_number(case: Case) -> str:
@@ -565,9 +576,9 @@ def _even_number(case: Case) -> str:
 
 @register(
     NOTE,
-    "While it is down, there are no locks.",
-    "use three independent servers",
-    _MORE_SERVERS,
+    why="While it is down, there are no locks.",
+    remedy="use three independent servers",
+    cost=_MORE_SERVERS,
     together=True,
 )
 def _one_server(case: Case) -> str:
@@ -585,9 +596,9 @@ _START_IT = (
 
 @register(
     DANGER,
-    "A lock was tried, and this server has not granted it.",
-    lambda case: grant_lookups(case) or _START_IT,
-    "A server that starts without its keys can grant held locks again.",
+    why="A lock was tried, and this server has not granted it.",
+    remedy=lambda case: grant_lookups(case) or _START_IT,
+    cost="A server that starts without its keys can grant held locks again.",
     replicas=False,
 )
 def _no_locks(case: Case) -> str:

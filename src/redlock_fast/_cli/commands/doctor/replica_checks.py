@@ -7,9 +7,9 @@ from redlock_fast._cli.commands.doctor.registry import WARNING, Case, register
 
 @register(
     WARNING,
-    "If it is promoted, this client may get no locks. Its settings were not checked.",
-    "give it the primary's users, passwords and TLS settings, and let clients reach it",
-    "Clients can then read the replica's data, as they can the primary's.",
+    why="If it is promoted, this client may get no locks. Its settings were not checked.",
+    remedy="give it the primary's users, passwords and TLS settings, and let clients reach it",
+    cost="Clients can then read the replica's data, as they can the primary's.",
 )
 def _replica_access(case: Case) -> str:
     refusal = case.master.refusal
@@ -18,10 +18,10 @@ def _replica_access(case: Case) -> str:
 
 @register(
     WARNING,
-    "It receives no locks. If it is promoted, it grants the held ones again.",
-    "wait if it has just started; otherwise read its log, and give every server, the primary too, "
-    "masteruser and masterauth, and for TLS also tls-replication and tls-ca-cert-file",
-    "The primary forks to send its data, and each configuration file then holds a password.",
+    why="It receives no locks. If it is promoted, it grants the held ones again.",
+    remedy="wait if it has just started; otherwise read its log, and give every server, the "
+    "primary too, masteruser and masterauth, and for TLS also tls-replication and tls-ca-cert-file",
+    cost="The primary forks to send its data, and each configuration file then holds a password.",
     page="Sentinel and Cluster",
 )
 def _replica_link(case: Case) -> str:
@@ -31,11 +31,11 @@ def _replica_link(case: Case) -> str:
 
 @register(
     WARNING,
-    "It receives no locks, and grants the held ones again to clients that still use it.",
-    "if it is still reported after 20 s, stop the one that most Sentinels or nodes do not name as "
-    "the primary, and read their logs; an old password or certificate can keep them from "
-    "demoting it",
-    "Writes that only that server has are lost when it becomes a replica.",
+    why="It receives no locks, and grants the held ones again to clients that still use it.",
+    remedy="if it is still reported after 20 s, stop the one that most Sentinels or nodes do "
+    "not name as the primary, and read their logs; an old password or certificate can keep them "
+    "from demoting it",
+    cost="Writes that only that server has are lost when it becomes a replica.",
     page="Sentinel and Cluster",
 )
 def _second_primary(case: Case) -> str:
