@@ -13,7 +13,7 @@ from support.redis_7_0 import chosen_or_redis_7_0, redis_7_0
 from tools.servers.run import version_of
 
 from redlock_fast import LockLost, Redlock
-from redlock_fast._cli.commands.doctor.aof_checks import depends_on_default_user
+from redlock_fast._cli.commands.doctor.checks.aof import depends_on_default_user
 from redlock_fast.testing import LocalMasters
 
 __all__ = ["cli"]
