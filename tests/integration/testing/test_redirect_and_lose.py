@@ -63,6 +63,7 @@ def test_lose_marks_a_lock_lost_calls_on_lost_and_deletes_its_key(make_local_mas
 KINDS = {
     "lock": lambda client, enter: enter(client.lock("a")),
     "reentrant": lambda client, enter: enter(client.lock("a", reentrant=True)),
+    "batch": lambda client, enter: enter(client.acquire_many(["a", "b"], 60_000)[0]),
     "adopted": lambda client, enter: enter(
         client.adopt("a", client.acquire("a", 60_000).detach(), 60_000)
     ),
