@@ -48,11 +48,22 @@ def test_a_context_warns_only_if_it_is_used_as_a_bool_and_never_entered(api, mas
         assert not warnings_of(api, correct, **names)
 
 
-@pytest.mark.parametrize("before", ["", "client.lock('free'), "])
-def test_a_refused_try_lock_block_without_as_raises_and_does_not_run(api, masters, before):
+BARE = "async with client.try_lock('res'): ran.append(True)"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        BARE,
+        "async with client.lock('free'), client.try_lock('res'): ran.append(True)",
+        # Since CPython 3.12, code that only a handler reaches has other bytecode.
+        f"try: 1 / 0\n except ZeroDivisionError:\n  {BARE}",
+        f"try: 1 / 0\n finally:\n  {BARE}",
+    ],
+)
+def test_a_refused_try_lock_block_without_as_raises_and_does_not_run(api, masters, source):
     occupy(masters, "res")
     client, ran = api.client(masters), []
-    source = f"async with {before}client.try_lock('res'): ran.append(True)"
     with pytest.raises(NotAcquired, match="if lock:"):
         warnings_of(api, source, client=client, ran=ran)
     assert not ran
