@@ -15,8 +15,7 @@ cdef class HoldIndex:
     cdef Settings settings
     cdef Deadlines deadlines
 
-    @cython.locals(earlier=Hold)
-    cpdef add(self, Hold hold, int64_t now)
+    cpdef add(self, Hold hold, Hold earlier, int64_t now)
     cdef _add_other(self, Hold hold)
 
     @cython.locals(others=dict)

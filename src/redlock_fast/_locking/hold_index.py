@@ -28,14 +28,13 @@ class HoldIndex:
         self.settings = settings
         self.deadlines = deadlines
 
-    def add(self, hold: Hold, now: int) -> None:
-        """List a lock that was granted `now`."""
+    def add(self, hold: Hold, earlier: Hold | None, now: int) -> None:
+        """List a lock that was granted `now`. `earlier` is its key's entry in `holds`."""
         if hold.request.kind.shared:  # in `holds`, it would be handed over to a writer
             self._add_other(hold)
         elif not self.settings.contract.shares_keys:
-            earlier = self.holds.get(hold.key)
             self.holds[hold.key] = hold
-            if earlier is not None and earlier is not hold and now < earlier.deadline_ns:
+            if earlier is not None and now < earlier.deadline_ns:
                 self._add_other(earlier)
         elif hold.acquire_round.creates:  # a drop-in adopts its own locks, which keep their place
             self.holds[hold.key] = hold
