@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
-from support.helpers import are_clean, clients_of, eventually, is_renewed
+from support.helpers import HOUR, are_clean, clients_of, eventually, is_renewed, occupy
 
 from redlock_fast.asyncio import Redlock
 
@@ -49,3 +49,31 @@ def test_a_lock_without_a_block_stays_renewed_between_loops(masters):
     eventually(is_renewed(masters[0], "res", 1000))
     assert asyncio.run(lock.release())
     asyncio.run(client.aclose())
+
+
+def test_the_names_that_a_waiting_group_has_taken_expire_with_its_loop(masters):
+    client, tasks = Redlock(masters[0].url), []
+    occupy([masters[0]], "b")
+
+    async def main():
+        tasks.append(asyncio.create_task(hold(client.lock_all(["a", "b"], 1000, wait=HOUR), None)))
+        while not client.stats()["waiting"]:
+            await asyncio.sleep(0.005)
+
+    loop = asyncio.new_event_loop()
+    loop.set_exception_handler(lambda *_: None)
+    loop.run_until_complete(main())
+    loop.close()
+    eventually(lambda: not masters[0].command("EXISTS", "a"))
+    asyncio.run(client.aclose())
+
+
+def test_a_closed_client_disconnects_after_its_last_block_although_its_loop_stops(masters):
+    async def main():
+        async with client.lock("res"):
+            await client.aclose()
+
+    client = Redlock(masters[0].url)
+    with asyncio.Runner() as runner:
+        runner.run(main())
+        eventually(lambda: not clients_of(masters[0]))
