@@ -1,4 +1,4 @@
 from redlock_fast._api.lock cimport BaseLock
 
 cdef _on_lost_call(BaseLock lock, object callback)
-cdef _mark_site(BaseLock lock)
+cdef _mark_block(BaseLock lock)

@@ -32,7 +32,7 @@ class BaseGroup(Generic[L]):
         self._on_lost = on_lost
         for lock in self._locks:
             _on_lost_call(lock, self._on_loss)
-            _mark_site(lock)
+            _mark_block(lock)
             lock._track_expiry(request.renew, request.max_hold_ns)
 
     @property
@@ -117,5 +117,6 @@ def _on_lost_call(lock: BaseLock, callback: OnLost | None) -> None:
     lock._on_group_lost = callback
 
 
-def _mark_site(lock: BaseLock) -> None:
+def _mark_block(lock: BaseLock) -> None:
     lock._site = call_site()
+    lock._hold.has_block = True

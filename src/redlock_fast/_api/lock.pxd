@@ -15,7 +15,6 @@ cdef class Droppable(LockView):
 cdef class BaseLock(Droppable):
     cdef readonly object _client
     cdef object _name, _on_lost, _on_group_lost, _caller, _site
-    cdef bint _was_entered
 
     cpdef bint _is_open(self) except -1
 

@@ -26,6 +26,7 @@ cdef class Hold:
     cdef readonly int item, release_item
     cdef readonly uint32_t reached
     cdef readonly bint exposed
+    cdef public bint has_block
 
     @cython.locals(bits=uint32_t)
     cpdef uint32_t voters(self) except? 0xFFFFFFFF

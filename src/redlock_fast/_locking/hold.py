@@ -45,15 +45,11 @@ class LockView:
         """Schedule the report of the loss to the program. This call must run no user code."""
 
     def _is_abandoned(self) -> bool:
-        """Is the task that has entered the lock's block unable to leave it?"""
+        """Is the task that should release the lock unable to do so?"""
         return False
 
     def _is_of_caller(self) -> bool:
         """Did the current thread or task acquire the lock?"""
-        return False
-
-    def _has_open_block(self) -> bool:
-        """Is the lock that of a `with` block?"""
         return False
 
     def _cancelled_task(self) -> Any:
@@ -79,6 +75,7 @@ class Hold:
             name is a plain str or bytes.
         token: with its label, if any. Empty after a local hand-over, which passes it on.
         exposed: the program knows the token, so other clients may use it.
+        has_block: a `with` block releases the lock when it ends.
         state: see `State`.
         reason: why it is LOST: "expired" once the deadline has passed, "foreign" before that.
         process: the fork generation of the process that acquired the lock.
@@ -101,6 +98,7 @@ class Hold:
     key: bytes
     token: bytes
     exposed: bool
+    has_block: bool
     state: State
     reason: str
     process: int

@@ -38,3 +38,15 @@ def test_the_key_is_deleted_if_the_loss_ends_the_block_or_there_is_none(api, mas
     with pytest.raises(LockLost):
         block.leave()
     eventually(lambda: not master.keys())
+
+
+def test_a_late_extension_in_the_block_of_an_acquired_lock_leaves_the_key(api, masters):
+    master, client = masters[0], api.client([masters[0]])
+    block = api.block(api.call(client.acquire, "res", 1000))
+    master.command("PEXPIRE", "res", HOUR)
+    eventually(lambda: block.lock.lost)
+    assert not api.call(block.lock.extend)
+    assert api.call(client.acquire, "res", HOUR, wait=0) is None
+    with pytest.raises(LockLost):
+        block.leave()
+    eventually(lambda: not master.keys())
