@@ -111,10 +111,10 @@ class Native:
 class RedisPy:
     """A client of redis-py, with default settings, and its own `Lock` or the drop-in."""
 
-    def __init__(self, urls, asynchronous, dropin, **options):
+    def __init__(self, urls, asynchronous, dropin, timeout, **options):
         import redis.asyncio
 
-        self._lock_class = None
+        self._lock_class, self._timeout = None, timeout
         if dropin:
             from redlock_fast.compat.redis_lock import Lock
 
@@ -129,14 +129,14 @@ class RedisPy:
     def block(self, kind, name, ttl, wait):
         return self._client.lock(
             name,
-            timeout=60,  # long, because this lock is not renewed
+            timeout=self._timeout,
             blocking=kind != "try_lock",
             blocking_timeout=wait / 1000 if wait else None,
             lock_class=self._lock_class,
         )
 
     def extend(self, lock, ttl):
-        return lock.extend(ttl / 1000, replace_ttl=True)
+        return lock.extend(ttl / 1000, replace_ttl=True) if self._timeout else lock.owned()
 
     def remaining(self, lock):
         return None

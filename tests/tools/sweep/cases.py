@@ -36,7 +36,9 @@ FAULTS = {
 BREAKS = ("reset", "close", "outage")
 SILENCES = ("silence", "hang")
 CUTS = (*BREAKS, *SILENCES)  # after these, each client needs a new connection
-CALLERS = ("threads", "asyncio", "gevent", "dropin")
+# The drop-in for redis-py's `Lock`, with a timeout and without one.
+DROP_INS = ("dropin", "permanent")
+CALLERS = ("threads", "asyncio", "gevent", *DROP_INS)
 # The client's state before the fault. "warm": already connected. "fresh": a new process with
 # frequent thread switches. "cold": a new process with slow imports, during which other threads run.
 STATES = ("warm", "fresh", "cold")
@@ -67,7 +69,7 @@ LOADS = {
     # Three more clients want one name at the same instant.
     "rivals": (CALLERS[:3], ("enter",), ("one", *ONE_DOWN)),
     # 40 CPU-bound threads share the client.
-    "busy": (("threads", "dropin"), ("enter", "renewal"), ("one",)),
+    "busy": (("threads", *DROP_INS), ("enter", "renewal"), ("one",)),
     # 5,000 concurrent tasks share the client.
     "tasks": (("asyncio",), ("enter", "renewal"), ("one",)),
     # 300 more clients each take a lock once a second.
@@ -105,7 +107,7 @@ class Case(NamedTuple):
     @property
     def reply_limit_s(self):
         """How long the client waits for a reply. The drop-in follows its client's timeout."""
-        if self.caller != "dropin":
+        if self.caller not in DROP_INS:
             return 2
         return self.redis_options.get("socket_timeout", 5)
 
@@ -143,8 +145,10 @@ def why_no_program(operation, caller, state, load, servers, transport):
         return "a fresh process has no lock or load yet"
     if state == "warm" and servers in ("sentinel", "cluster"):
         return "Sentinel and Cluster are for fresh processes"
-    if caller == "dropin" and (servers not in ("one", "distant") or operation in NATIVE_ONLY):
+    if caller in DROP_INS and (servers not in ("one", "distant") or operation in NATIVE_ONLY):
         return "the drop-in lacks it"
+    if (caller, operation) == ("permanent", "extend"):
+        return "a lock without a timeout cannot be extended"
     if operation in HOLDS and servers not in ALL_UP:
         return "the quorum needs every server that runs"
     if servers not in topologies or (load, transport) == ("clients", "tcp"):

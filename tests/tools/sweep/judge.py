@@ -10,6 +10,7 @@ from cases import (
     BREAKS,
     CONNECTING,
     CUTS,
+    DROP_INS,
     ENDINGS,
     FAULTS,
     HEAVY,
@@ -113,8 +114,10 @@ def needs_reference(case, kind):
 
     That applies where the documentation makes no promise.
     """
-    if case.caller == "dropin" and kind in ("failed", "late"):
+    if case.caller in DROP_INS and kind in ("failed", "late"):
         # The drop-in imitates redis-py's timeouts and retries, so it promises no more than that.
+        return True
+    if (case.caller, kind) == ("permanent", "key-left"):
         return True
     beyond = len(case.faults) > 1 or case.load in ("busy", "clients") or case.operation == "os_exit"
     comparable = case.operation == "renewal" or case.operation not in (*NATIVE_ONLY, *HOLDS)
@@ -126,7 +129,7 @@ def limit_of(case, call):
         return call["ttl"] / 1000 * 2 / 3
     if call["what"] == "close":
         return CLOSE_LIMIT
-    if case.caller == "dropin":
+    if case.caller in DROP_INS:
         return case.reply_limit_s + (call["wait"] or 0) / 1000
     if call["what"] == "extend":
         return min(case.reply_limit_s, call["ttl"] / 1000 / 3)
@@ -300,7 +303,7 @@ def durations(trial):
         # before it retries. And when many clients connect at once, a call keeps waiting for 1 s
         # after the latest step of its handshake (`strike.end` includes those slow handshakes).
         for strike in trial.path.strikes:
-            if trial.case.caller == "dropin" or trial.case.crowds(strike.fault):
+            if trial.case.caller in DROP_INS or trial.case.crowds(strike.fault):
                 limit = max(limit, strike.end + 1 - call["start"])
         if call["end"] - call["start"] > limit + slack:
             yield "late", describe(trial, call)
@@ -328,7 +331,7 @@ def ending_limit(case):
     closes = case.operation == "close" or case.caller == "asyncio"
     # A server that is down never got the key. With the healthy one, it makes a majority without the
     # key, so `close` waits only briefly for the third (docs/reference/rare-limits.md).
-    if closes and case.caller != "dropin" and case.servers not in ONE_DOWN:
+    if closes and case.caller not in DROP_INS and case.servers not in ONE_DOWN:
         return case.reply_limit_s
     return ROOM + 0.4
 
@@ -341,7 +344,9 @@ def keys(trial):
         left.discard("subject")  # an interrupted `detach` may have succeeded, which keeps the key
     if case.operation in ENDINGS and case.servers in ALL_UP and trial.unclean_servers == 1:
         return  # one server may keep the key, because release and `close` wait only for a quorum
-    if case.operation in ENDINGS:  # closing and exiting need not wait for an unreachable server
+    # Closing and exiting need not wait for an unreachable server. But a key without a ttl would
+    # stay for ever, so its only excuse is that redis-py leaves one too.
+    if case.operation in ENDINGS and case.caller != "permanent":
         limit = ending_limit(case)
         interrupted = any(call["outcome"] == "interrupted" for call in trial.calls)
         if interrupted or outlasted(trial, trial.armed_at, trial.ended_at, limit, patient=True):

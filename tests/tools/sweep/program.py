@@ -425,15 +425,17 @@ def main():
 
         monkey.patch_all()
     import callers
-    from cases import Case
+    from cases import DROP_INS, Case
 
     switch_on_logging()
     case = Case.parse(SETUP["case"])
     asynchronous = case.caller == "asyncio"
 
     def connect(urls):
-        if SETUP["reference"] or case.caller == "dropin":
-            return callers.RedisPy(urls, asynchronous, not SETUP["reference"], **case.redis_options)
+        if SETUP["reference"] or case.caller in DROP_INS:
+            timeout = None if case.caller == "permanent" else 60  # long, because it is not renewed
+            is_dropin = not SETUP["reference"]
+            return callers.RedisPy(urls, asynchronous, is_dropin, timeout, **case.redis_options)
         return callers.Native(urls, asynchronous)
 
     kind = {"asyncio": callers.Tasks, "gevent": callers.Greenlets}.get(case.caller, callers.Threads)
