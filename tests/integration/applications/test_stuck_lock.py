@@ -157,11 +157,10 @@ def test_a_permit_is_released_by_its_name_and_its_holder_learns_that_only_later(
     "lock_class", [redis.lock.Lock, redis_lock.Lock], ids=["original", "drop-in"]
 )
 def test_a_lock_without_a_ttl_is_not_listed_and_is_released_by_its_whole_key(
-    shell, server, monkeypatch, tmp_path, lock_class
+    shell, server, tmp_path, lock_class
 ):
     with (tmp_path / "locks.toml").open("a") as settings:
         settings.write('\nprefix = "lock:"')
-    monkeypatch.setattr(redis_lock.Lock, "default_timeout", None)
     release = RELEASE[0].replace("lock:import:north", "job")
     with redis.Redis(port=server.port) as connection:
         assert lock_class(connection, "job").acquire()

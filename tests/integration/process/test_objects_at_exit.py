@@ -233,8 +233,7 @@ def test_what_the_client_is_given_under_gevent_is_finalized(check, kind):
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", DROP_INS)
 def test_what_a_drop_in_is_given_is_finalized(check, name):
-    log = "lock .* is not yet released at exit.*\n" if "redis_lock" in name else ""
-    check(f"{SERVERS}import redlock_fast.compat.{name} as module{DROP_INS[name]}", log=log)
+    check(f"{SERVERS}import redlock_fast.compat.{name} as module{DROP_INS[name]}")
 
 
 GUARD = """

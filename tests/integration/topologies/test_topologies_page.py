@@ -52,7 +52,7 @@ def login_of(site):
 
 def check_a_drop_in(client):
     class ThroughTheClient(Lock):
-        default_timeout = None
+        LUA_RELEASE_SCRIPT = f"{Lock.LUA_RELEASE_SCRIPT} -- overridden"
 
     with client:
         for kind in Lock, ThroughTheClient:

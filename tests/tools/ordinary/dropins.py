@@ -24,7 +24,7 @@ TTLS_MS = (*v.TTLS, v.SHORT_TTL)
 TTLS = v.in_seconds(TTLS_MS)
 LONG_TTLS = v.in_seconds(v.LONG_TTLS)
 TTL_S = 30  # the ttl of a lock that a scenario acquires only as setup
-RENEWED_S = 10  # the automatically renewed ttl that a drop-in uses when the caller gives none
+RENEWED_S = 10  # the ttl for `auto_renewal`, which needs one
 
 
 def both_paths(module, values, long_values, name=None, **more):
@@ -70,10 +70,6 @@ async def expect_key(t, key, ttl, since):
     await result(t.expect_ttl([key], ttl, since) if ttl else t.expect_free([key]))
 
 
-def without_ttl(t):
-    return math.inf if t.api.subclassed else RENEWED_S
-
-
 # -- redis-py ------------------------------------------------------------------------------------
 
 VALUES = {
@@ -109,7 +105,7 @@ async def redis_py_acquire(t):
         holding(t, t.start("Lock"), "Lock.acquire"),
         [given["name"]],
         wait=(wait - given["sleep"] * polls, wait),
-        ttl=t.seconds(given["timeout"] or without_ttl(t)),
+        ttl=t.seconds(given["timeout"] or None),
         lasts=t.seconds(given["timeout"] or None),
         refusal=LOCK_ERRORS if t.member == "Lock" else (),
     )
@@ -169,12 +165,12 @@ async def python_redis_lock_acquire(t):
         settings["expire"] = settings["expire"] or RENEWED_S
     if not given["blocking"]:
         given["timeout"] = None
-    wait = t.seconds(given["timeout"]) if given["blocking"] and settings["blocking"] else 0
+    wait = t.seconds(given["timeout"] or None) if given["blocking"] and settings["blocking"] else 0
     await t.contend(
         holding(t, t.start("Lock"), "Lock.acquire"),
         [f"lock:{settings['name']}"],
         wait=(wait, wait),
-        ttl=t.seconds(settings["expire"] or without_ttl(t)),
+        ttl=t.seconds(settings["expire"] or None),
         lasts=math.inf if settings["auto_renewal"] else t.seconds(settings["expire"] or None),
         refusal=t.api.find("NotAcquired") if t.member == "Lock" else (),
     )
