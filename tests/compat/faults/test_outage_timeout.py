@@ -134,3 +134,17 @@ def test_a_bad_value_is_refused_before_the_key_is_set(scene, server, lock_of):
             scene.call(lock_of(client, value).acquire)
     assert not server.command("EXISTS", scene.kind.key)
     assert scene.call(lock_of(client, 10**30).acquire)
+
+
+def test_a_connected_client_acquires_although_the_server_is_at_maxclients(scene, server):
+    client = scene.client(server)
+    subject = scene.subject(client)
+    scene.call(client.set, subject.key, "another holder", px=300)
+    scene.call(client.config_set, "maxclients", 1)
+    try:
+        assert scene.call(subject.lock.acquire)
+        subject.release()
+        assert not scene.call(client.exists, subject.key)
+        assert scene.call(client.info, "commandstats")["cmdstat_set"]["calls"] < 50
+    finally:
+        scene.call(client.config_set, "maxclients", 10_000)
