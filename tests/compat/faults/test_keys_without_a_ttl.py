@@ -2,9 +2,11 @@
 
 import asyncio
 import gc
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -298,3 +300,41 @@ def test_a_release_deletes_the_key_of_a_direct_acquire_that_got_no_reply(
     assert calls_of(server)["set"] == 1
     lock.release()
     assert server.command("PTTL", "lock:res") == NO_KEY
+
+
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_a_release_does_not_wait_for_a_new_connection_if_the_programs_is_open(
+    scene, server, make_proxy, is_chosen
+):
+    proxy = make_proxy(server)
+    client = scene.client(proxy)
+    subject = scene.subject(client, seconds=None)
+    assert subject.acquire_as() if is_chosen else subject.acquire()
+    scene.call(client.client_kill_filter, _type="normal")  # as the server's idle timeout does
+    time.sleep(0.11)  # a younger lock is released without a look at the connection
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        proxy.master = SimpleNamespace(port=silent.getsockname()[1])
+        subject.release()
+        assert server.command("PTTL", subject.key) == NO_KEY
+        proxy.master = server
+    proxy.reset()
+    eventually(lambda: is_served(subject.locked))  # which first sends what is still queued
+
+
+@pytest.mark.parametrize("how", ["disconnect", "assign"])
+def test_a_release_follows_a_program_that_moves_to_a_copy_of_the_server(
+    make_local_masters, make_proxy, how
+):
+    old, new = make_local_masters(2)
+    proxy = make_proxy(old)
+    with redis.from_url(proxy.url) as client, redis.from_url(new.url) as other:
+        lock = redis_lock.Lock(client, "a")
+        assert lock.acquire()
+        new.command("SET", "a", old.command("GET", "a"))
+        proxy.master = new  # only new connections follow, as with a DNS name
+        if how == "disconnect":
+            client.connection_pool.disconnect()
+        else:
+            lock.redis = other
+        lock.release()
+    assert old.keys() == new.keys() == []
