@@ -338,3 +338,19 @@ def test_a_release_follows_a_program_that_moves_to_a_copy_of_the_server(
             lock.redis = other
         lock.release()
     assert old.keys() == new.keys() == []
+
+
+def test_an_id_that_is_read_during_a_wait_is_that_of_the_lock(signalling, server, mixins):
+    client = signalling.client(server, *mixins)
+    lock = python_redis_lock.Lock(client, "a")
+    server.command("SET", "lock:a", "another holder")
+    before = calls_of(server)["set"]
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(lock.acquire, timeout=10)
+        eventually(lambda: calls_of(server)["set"] > before)
+        read = lock.id
+        server.command("DEL", "lock:a")
+        assert waiting.result()
+    assert lock.get_owner_id() == read
+    python_redis_lock.Lock(client, "a", id=read).release()
+    assert not lock.locked()
