@@ -2,7 +2,8 @@
 
 A module needs no registration. It has:
 
-- a docstring: the section's heading, a blank line, and its text on the page;
+- a docstring: the section's heading, a blank line, and its text on the page. Sections with the same
+  heading appear under it together, with one table for their figures;
 - `ORDER`, a number that places the section on the page, or None if it publishes nothing;
 - `run(effort)`, which starts its own servers and yields the tables and figures of
   `bench.harness.section`. It raises if the client misbehaves.
