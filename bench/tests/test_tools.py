@@ -38,7 +38,7 @@ from bench.harness.section import EFFORTS, Effort, Figure, Headline, Omitted, Ta
 from bench.harness.servers import counting_commands, info
 from bench.harness.tls import with_tls
 from bench.harness.waiters import Waiters
-from bench.report import comparison, page, plots, readme
+from bench.report import changes, comparison, page, plots, readme
 from bench.report.results import ROOT, Section
 from bench.scenarios import fleet, service
 from bench.scenarios.arrivals import Outcome
@@ -57,6 +57,47 @@ def test_comparing_two_builds_gives_a_ratio_and_raises_if_the_other_build_is_bro
         assert ratio > 0
         with pytest.raises(RuntimeError, match="has failed"):
             builds.ratios(tmp_path, "1 task", servers.urls, EFFORTS["smoke"])
+
+
+def test_a_section_runs_on_each_of_two_builds(tmp_path):
+    commands, *_, figures = builds.both_sections(builds.SOURCES, "grants", "smoke", 1)
+    assert re.fullmatch(r"[\d.]+ → [\d.]+", commands.rows[0][1])
+    assert figures.head == ["Figure", "Before", "After", "Target"]
+    (tmp_path / "redlock_fast.py").write_text("raise SystemExit(1)")
+    with pytest.raises(RuntimeError, match="has failed"):
+        builds.both_sections(tmp_path, "grants", "smoke", 1)
+
+
+def test_the_runs_of_two_builds_are_pooled_for_each_build():
+    def runs(*values):
+        items = ([Table(["a", "b"], [["c", v]]), Figure("d", [v], at_most=5)] for v in values)
+        return [Section("", items=each) for each in items]
+
+    table, figures = changes.tables(runs(7, 9), runs(1, 3))
+    assert table.rows == [["c", "8 → 2"]]
+    assert figures.rows == [["d", [7, 9], [1, 3], "≤ 5, met"]]
+
+
+def test_an_update_changes_only_its_heading_of_the_page(tmp_path, monkeypatch):
+    facts = {"Machine": "m", "Python": "p", "Server": "s", "Date": "d"}
+    facts["Packages"] = "redis 8, redlock_fast 1.2, uvloop 3"
+    values = itertools.count(1)
+
+    def run_section(name, effort, folder):
+        return Section(name, facts, [Figure(name, next(values), published=True)])
+
+    before = page.PAGE.read_text("utf-8")
+    monkeypatch.setattr(command, "run_section", run_section)
+    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
+    ours = re.compile(r"(?ms)^## What each feature costs\n.*?(?=^## )")
+    page.PAGE.write_text(ours.sub("", before), "utf-8")
+    for first in 1, 3:  # adds the heading, and then replaces it
+        assert command.main(["--update", "grants"]) == 0
+        after = page.PAGE.read_text("utf-8")
+        assert ours.sub("", after) == ours.sub("", before)
+        (text,) = ours.findall(after)
+        assert re.search(rf"\| features +\| +{first} \|\n\| grants +\| +{first + 1} \|\n", text)
+        assert text.endswith("Measured on m, with p and s, for redlock_fast 1.2 on d.\n\n")
 
 
 @pytest.mark.parametrize("name", scenarios.names())
