@@ -26,6 +26,7 @@ from redlock_fast.compat import redis_lock, redlock_py
 from redlock_fast.testing import LocalMasters, LocalSentinel
 
 PAGE = Path(__file__).parents[3] / "docs/operations/maintenance.md"
+QUARANTINE_PAGE = (Path(__file__).parents[3] / "docs/guides/quarantine.md").read_text()
 DEFAULT_TTL = 10_000
 WAIT = 5_000
 DNS_CACHE_S = 30
@@ -197,7 +198,7 @@ def test_a_quarantine_is_turned_on_and_awaited_while_other_clients_work(
 ):
     settings = {"quarantine": True, "max_ttl": 2000}
     (tmp_path / "locks.toml").write_text("quarantine = true\nmax_ttl = 2000")
-    probe = [*PROGRAM, *re.search("redlock-fast (run .*)", PAGE.read_text())[1].split()]
+    probe = [*PROGRAM, *re.search("redlock-fast (run .*)", QUARANTINE_PAGE)[1].split()]
     with make_client(masters).lock("leader"):
         for server in masters:
             with Stopwatch() as watch:
