@@ -172,7 +172,7 @@ class Site:
                     machine.follow(block._replace(text=text))
             fetched = self.client.root / f"{machine.root.name}.pem"
             shutil.copy(machine.root / "etc/redis/server.pem", fetched)
-        self.client.follow(blocks("production", "Three servers")[0])
+        self.client.follow(blocks("several-servers", "Setting up three servers")[0])
         self.client.follow(blocks("production", "5.")[1])
 
     @property

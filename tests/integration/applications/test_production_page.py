@@ -1,4 +1,4 @@
-"""Deploys the blocks of docs/operations/production.md, and restarts the servers under their locks.
+"""Deploys docs/operations/production.md and several-servers.md, and restarts the servers.
 
 A single server that was built without TLS gets a plain port, behind a proxy with its certificate.
 """
@@ -128,13 +128,13 @@ def test_three_servers_keep_their_locks_through_a_rolling_restart_and_crashes(
         report = site.client.shell(re.search("`(redlock-fast masters .*?)`", steps)[1])
         return report.count(" ready ") == 3
 
-    steps = section("maintenance", "Restarting several servers")
+    steps = section("several-servers", "Restarting several servers")
     pause_s = int(re.search(r"That is (\d+) s with the default ttl", steps)[1])
     with several_machines(tmp_path, 3) as site:
         servers = first, second, third = site.servers
         for server in servers:
             server.start()
-        site.client.follow(*blocks("production", "Three servers"))
+        site.client.follow(*blocks("several-servers", "Setting up three servers"))
         assert site.client.shell("python app.py") == ""
         assert [*map(checks_in, site.doctor())] == [set(), {"not-checked"}]
         with contest(site.urls) as locks:

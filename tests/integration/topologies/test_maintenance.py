@@ -1,4 +1,4 @@
-"""The procedures of docs/operations/maintenance.md, under a fleet of idle and busy clients."""
+"""The manual's procedures for restarts and failovers, under a fleet of idle and busy clients."""
 
 import itertools
 import os
@@ -25,7 +25,7 @@ from redlock_fast import Redlock
 from redlock_fast.compat import redis_lock, redlock_py
 from redlock_fast.testing import LocalMasters, LocalSentinel
 
-PAGE = Path(__file__).parents[3] / "docs/operations/maintenance.md"
+PAGE = Path(__file__).parents[3] / "docs/operations/several-servers.md"
 QUARANTINE_PAGE = (Path(__file__).parents[3] / "docs/guides/quarantine.md").read_text()
 DEFAULT_TTL = 10_000
 WAIT = 5_000
