@@ -1,7 +1,6 @@
 """The ways in which a drop-in may differ from its original.
 
-Each key of `PERMITTED` names a difference that docs/reference/drop-ins.md or a page in
-docs/guides/migrating/ documents.
+Each key of `PERMITTED` names a difference that a page in docs/guides/migrating/ documents.
 """
 
 from compat.differential.libraries import Aioredlock

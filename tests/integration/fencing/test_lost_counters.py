@@ -1,4 +1,4 @@
-"""The advice of docs/guides/fencing.md for lost counters: first the fault, then the remedy."""
+"""The advice of docs/guides/quarantine.md for lost counters: the fault, then the remedy."""
 
 import os
 import subprocess

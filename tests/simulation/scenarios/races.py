@@ -41,7 +41,8 @@ def race(world, random):
 
     def judge():
         # Simultaneous `lock_all` calls that do not wait may rarely all be refused
-        # (docs/reference/rare-limits.md). Accept that once a run; `judge_totals` bounds its share.
+        # (docs/operations/several-servers.md). Accept that once a run; `judge_totals` bounds its
+        # share.
         may_fail = kind == "group" and not request.wait_ns
         world.counts["group race"] += may_fail
         if may_fail and not winners and not world.counts["no group"]:

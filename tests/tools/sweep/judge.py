@@ -34,7 +34,7 @@ LONGEST_BACKOFF = 0.5
 # An uncontended lock's key must reach every healthy server within this time after the grant.
 REPAIR = 1
 # The same for a silently dropped connection of an idle client, which takes one step towards a new
-# one at each renewal (see docs/reference/limits.md).
+# one at each renewal (see docs/operations/several-servers.md).
 IDLE_REPAIR = 7
 # How far a call may overrun its time limit under each heavy load. "busy" has 40 CPU-bound threads,
 # so a caller waits long for the GIL.
@@ -163,7 +163,7 @@ def must_survive(case):
         return not case.waits
     if (case.operation, case.transport) == ("short_wait", "tcp"):
         # Without TLS, an acquire replaces a silent connection only after 400 to 600 ms, which is
-        # too late for this 500 ms wait (see docs/reference/rare-limits.md).
+        # too late for this 500 ms wait (see docs/operations/troubleshooting.md).
         return False
     is_simple = (case.state, case.load, case.servers) == ("warm", "alone", "one")
     return is_simple and case.faults == (("silence", "idle"),)
@@ -189,7 +189,7 @@ def repair_limit(trial, server, granted_at):
 
 
 def may_stay_partial(case):
-    """Return whether the faulty server may lack the key, as docs/reference/limits.md allows.
+    """Return whether the faulty server may lack the key (docs/operations/several-servers.md).
 
     If a SET is lost with its connection, the client sets the key again only when it extends the
     lock, so never for an unrenewed one. And after a silently dropped handshake, the server gets the
@@ -330,7 +330,7 @@ def ending_limit(case):
         return 0
     closes = case.operation == "close" or case.caller == "asyncio"
     # A server that is down never got the key. With the healthy one, it makes a majority without the
-    # key, so `close` waits only briefly for the third (docs/reference/rare-limits.md).
+    # key, so `close` waits only briefly for the third (docs/operations/several-servers.md).
     if closes and case.caller not in DROP_INS and case.servers not in ONE_DOWN:
         return case.reply_limit_s
     return ROOM + 0.4
