@@ -331,13 +331,15 @@ def test_a_release_follows_a_program_that_moves_to_a_copy_of_the_server(
         lock = redis_lock.Lock(client, "a")
         assert lock.acquire()
         new.command("SET", "a", old.command("GET", "a"))
+        old.command("ACL", "SETUSER", "default", "-@write")  # it refuses deletes, as a replica does
         proxy.master = new  # only new connections follow, as with a DNS name
         if how == "disconnect":
             client.connection_pool.disconnect()
         else:
             lock.redis = other
         lock.release()
-    assert old.keys() == new.keys() == []
+        assert not new.keys()
+        old.command("ACL", "SETUSER", "default", "+@all")
 
 
 def test_an_id_that_is_read_during_a_wait_is_that_of_the_lock(signalling, server, mixins):
