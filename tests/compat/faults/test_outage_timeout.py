@@ -143,6 +143,7 @@ def test_a_connected_client_acquires_although_the_server_is_at_maxclients(scene,
     scene.call(client.config_set, "maxclients", 1)
     try:
         assert scene.call(subject.lock.acquire)
+        assert scene.call(getattr(subject.lock, "owned", lambda: subject.lock._held))
         subject.release()
         assert not scene.call(client.exists, subject.key)
         assert scene.call(client.info, "commandstats")["cmdstat_set"]["calls"] < 50
