@@ -26,7 +26,6 @@ EXCEPTIONS = {
         "BaseContext._entered",
         "Block.begin",
         "Group.entered",
-        "Reentrant.reenter",
     },
     # These functions hold the client's lock, and so does all code that replaces the fields.
     "Connection.dial": {"Connection.next_address"},
