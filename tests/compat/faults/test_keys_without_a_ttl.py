@@ -356,3 +356,19 @@ def test_an_id_that_is_read_during_a_wait_is_that_of_the_lock(signalling, server
     assert lock.get_owner_id() == read
     python_redis_lock.Lock(client, "a", id=read).release()
     assert not lock.locked()
+
+
+def test_a_release_through_the_programs_connection_reports_a_lost_lock(scene, server):
+    client = scene.client(server)
+    subject = scene.subject(client, seconds=None)
+    assert subject.acquire()
+    scene.call(client.set, subject.key, "another holder")
+    scene.call(client.config_set, "maxclients", 1)
+    try:
+        scene.call(client.client_kill_filter, _type="normal")
+        time.sleep(0.11)  # a younger lock is released without a look at the connection
+        with pytest.raises(Exception, match="no longer owned"):
+            subject.release()
+    finally:
+        scene.call(client.config_set, "maxclients", 10_000)
+    eventually(lambda: is_served(subject.locked))
