@@ -149,3 +149,15 @@ def test_a_connected_client_acquires_although_the_server_is_at_maxclients(scene,
         assert scene.call(client.info, "commandstats")["cmdstat_set"]["calls"] < 50
     finally:
         scene.call(client.config_set, "maxclients", 10_000)
+
+
+def test_a_connected_client_acquires_although_new_connections_are_closed(scene, server, make_proxy):
+    proxy = make_proxy(server)
+    client = scene.client(proxy)
+    subject = scene.subject(client)
+    scene.call(client.ping)
+    proxy.refusing = True  # as a TLS server at maxclients
+    assert scene.call(subject.lock.acquire)
+    proxy.heal()
+    subject.release()
+    assert not server.command("EXISTS", subject.key)
