@@ -3,11 +3,12 @@
 import math
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 import redis
 from support.dropins import SINGLE, scene_of
-from support.helpers import SLACK_MS, Stopwatch, eventually
+from support.helpers import SLACK_MS, Stopwatch, calls_of, eventually
 
 from redlock_fast.compat._shared.fast_path import fast, pools
 
@@ -151,13 +152,23 @@ def test_a_connected_client_acquires_although_the_server_is_at_maxclients(scene,
         scene.call(client.config_set, "maxclients", 10_000)
 
 
+def is_refused(call):
+    with suppress(redis.ConnectionError):
+        call()
+        return False
+    return True
+
+
 def test_a_connected_client_acquires_although_new_connections_are_closed(scene, server, make_proxy):
     proxy = make_proxy(server)
     client = scene.client(proxy)
     subject = scene.subject(client)
-    scene.call(client.ping)
+    scene.call(client.set, subject.key, "another holder", px=300)
     proxy.refusing = True  # as a TLS server at maxclients
-    assert scene.call(subject.lock.acquire)
-    proxy.heal()
-    subject.release()
+    for _ in range(2):
+        assert scene.call(subject.lock.acquire)
+        subject.release()
     assert not server.command("EXISTS", subject.key)
+    assert calls_of(server)["set"] < 20
+    proxy.heal()
+    eventually(lambda: not is_refused(subject.locked))  # which first sends what is still queued
