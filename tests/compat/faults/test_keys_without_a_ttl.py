@@ -372,3 +372,19 @@ def test_a_release_through_the_programs_connection_reports_a_lost_lock(scene, se
     finally:
         scene.call(client.config_set, "maxclients", 10_000)
     eventually(lambda: is_served(subject.locked))
+
+
+def test_a_repeated_release_and_its_signal_follow_a_moved_client(make_local_masters):
+    old, new = make_local_masters(2)
+    with redis.from_url(old.url) as client, redis.from_url(new.url) as other:
+        lock = python_redis_lock.Lock(client, "a", signal_expire=60_000)
+        assert lock.acquire()
+        new.command("SET", "lock:a", old.command("GET", "lock:a"))
+        lock._client = other
+        new.command("CONFIG", "SET", "min-replicas-to-write", 1)
+        with pytest.raises(redis.ResponseError):
+            lock.release()
+        eventually(lambda: not old.keys())
+        new.command("CONFIG", "SET", "min-replicas-to-write", 0)
+        lock.release()
+        eventually(lambda: new.keys() == [b"lock-signal:a"])
