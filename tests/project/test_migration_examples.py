@@ -12,6 +12,7 @@ from redis.retry import Retry
 from support.helpers import HOUR, SLACK_MS, Stopwatch, eventually, in_time
 
 from redlock_fast import LockLost
+from redlock_fast.compat._shared.fast_path import fast
 from redlock_fast.compat.redis_lock import Lock
 
 pytestmark = pytest.mark.extra
@@ -26,7 +27,8 @@ def server(make_local_masters):
     return make_local_masters(1)[0]
 
 
-def test_a_caller_that_is_already_waiting_gives_up_in_an_outage(server):
+def test_a_caller_that_is_already_waiting_gives_up_in_an_outage(server, monkeypatch):
+    monkeypatch.setattr(fast, "_open", set())  # the drop-in's internal clients, to close them
     server.command("SET", "lock:report", "rival", "PX", HOUR)
     # The client's default retries would add random pauses.
     session = {"no_retry": Retry(NoBackoff(), 0)}
@@ -40,6 +42,8 @@ def test_a_caller_that_is_already_waiting_gives_up_in_an_outage(server):
         finally:
             server.restart()
             session["client"].close()
+            for client in fast._open:  # one may still retry the delete of a SET that the kill hit
+                client.close()
 
 
 def test_the_native_example_names_a_hung_holder_and_frees_its_lock(server, make_client):
