@@ -230,6 +230,7 @@ PERMITTED = {
         and c.released_before
         and (
             (c.theirs == "LockAcquiringError" and not c.step.keys_differ)
+            or (c.theirs == "LockRuntimeError" and c.step.fault and not c.step.keys_differ)
             or (
                 c.name == "aioredlock"
                 and c.theirs == "None"
