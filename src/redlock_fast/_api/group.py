@@ -30,10 +30,10 @@ class BaseGroup(Generic[L]):
         self._named = locks
         self._locks = list(dict.fromkeys(locks.values()))  # "a" and b"a" are the same lock
         self._on_lost = on_lost
+        on_loss = self._on_loss
         for lock in self._locks:
-            _on_lost_call(lock, self._on_loss)
-            _mark_block(lock)
-            lock._track_expiry(request.renew, request.max_hold_ns)
+            _on_lost_call(lock, on_loss)
+            _enter_block(lock, request)
 
     @property
     def locks(self) -> Mapping[str | bytes, L]:
@@ -117,6 +117,7 @@ def _on_lost_call(lock: BaseLock, callback: OnLost | None) -> None:
     lock._on_group_lost = callback
 
 
-def _mark_block(lock: BaseLock) -> None:
+def _enter_block(lock: BaseLock, request: Request) -> None:
     lock._site = call_site()
     lock._hold.has_block = True
+    lock._track_expiry(request.renew, request.max_hold_ns)
