@@ -21,11 +21,13 @@ __all__ = ["PoolLogin", "options_of"]
 
 def options_of(masters: Sequence[Any]) -> list[MasterOptions]:
     """Parse a drop-in's masters. The options track later changes to the credentials in pools."""
-    options = [replace(each, checks_scripting=True) for each in parse_masters(masters)]
-    for i, each in enumerate(options):
+    options = []
+    for i, each in enumerate(parse_masters(masters)):
+        login = each.current_login
         pool = getattr(masters[i], "connection_pool", None)
         if pool is not None and each.credential_provider is None:
-            options[i] = replace(each, current_login=PoolLogin(pool, each))
+            login = PoolLogin(pool, each)
+        options.append(replace(each, checks_scripting=True, current_login=login))
     return options
 
 
