@@ -111,6 +111,61 @@ def test_one_task_may_release_what_another_has_acquired(lock, run):
     run(main())
 
 
+def test_a_refused_task_releases_what_its_helper_has_then_acquired(lock, run):
+    async def poll():
+        while not lock.acquire():
+            await asyncio.sleep(0)
+
+    async def job():
+        if not lock.acquire():
+            await asyncio.create_task(poll())
+        for _ in range(3):
+            await asyncio.sleep(0)
+        return lock.release()
+
+    async def main():
+        return await asyncio.gather(job(), job())
+
+    assert run(main()) == [None, None]
+
+
+@pytest.mark.parametrize("when", ["after a helper's release", "during an earlier lock"])
+def test_a_refused_task_does_not_release_the_next_holders_lock(lock, run, when):
+    async def hold(end):
+        with lock:
+            await end.wait()
+            return lock.locked()
+
+    async def release():
+        lock.release()
+
+    async def main():
+        first, second = asyncio.Event(), asyncio.Event()
+        holder = asyncio.create_task(next_holder(first, second))
+        if when == "during an earlier lock":
+            earlier = asyncio.create_task(hold(end := asyncio.Event()))
+            await asyncio.sleep(0)
+            assert not lock.acquire()
+            end.set()
+            await earlier
+        else:
+            assert lock.acquire()
+            await asyncio.create_task(release())
+        first.set()
+        while not lock.locked():
+            await asyncio.sleep(0)
+        assert when == "during an earlier lock" or not lock.acquire()
+        assert lock.release() is False
+        second.set()
+        return await holder
+
+    async def next_holder(start, end):
+        await start.wait()
+        return await hold(end)
+
+    assert run(main())
+
+
 def test_a_forked_child_is_refused_and_later_releases_its_own_lock(lock):
     def child():
         assert not lock.acquire()
