@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import redis.asyncio
@@ -110,6 +110,25 @@ def test_renewal_reaches_a_server_that_takes_longer_than_the_pause_between_renew
             await stays_on(masters, 4)
             assert lock.valid
             manager.redis_connections[2].before = None
+
+    run(main())
+
+
+def test_a_cancelled_renewal_ends_although_the_client_swallows_the_cancellation(masters, run):
+    async def main():
+        async with manager_of(masters[:1], ttl_s=1.2) as manager:
+            tasks, client = asyncio.all_tasks(), manager.redis_connections[0]
+            await manager.lock("res")
+            (renewal,) = asyncio.all_tasks() - tasks
+
+            async def swallow(command):
+                client.before = None
+                renewal.cancel()
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(0)
+
+            client.before = swallow
+            await soon(renewal.cancelled)
 
     run(main())
 
