@@ -1,6 +1,7 @@
 """Only its holder, and the code that the holder runs, enters a `ReentrantRedLock` again."""
 
 import asyncio
+import threading
 from contextvars import Context
 
 import pytest
@@ -129,41 +130,112 @@ def test_a_refused_task_releases_what_its_helper_has_then_acquired(lock, run):
     assert run(main()) == [None, None]
 
 
-@pytest.mark.parametrize("when", ["after a helper's release", "during an earlier lock"])
-def test_a_refused_task_does_not_release_the_next_holders_lock(lock, run, when):
-    async def hold(end):
-        with lock:
-            await end.wait()
-            return lock.locked()
+async def hold(lock, start, end):
+    """Hold the lock between two events. Return whether its key was still there at the end."""
+    await start.wait()
+    with lock:
+        await end.wait()
+        return lock.locked()
 
+
+def holder_of(lock):
+    """Start an unrelated task, and return a function that lets it acquire, and one that ends it."""
+    start, end = asyncio.Event(), asyncio.Event()
+    task = asyncio.create_task(hold(lock, start, end))
+
+    async def begin():
+        start.set()
+        for _ in range(2):
+            await asyncio.sleep(0)
+
+    async def finish():
+        end.set()
+        return await task
+
+    return begin, finish
+
+
+async def be_refused(lock):
+    begin, finish = holder_of(lock)
+    await begin()
+    assert not lock.acquire()
+    assert await finish()
+
+
+def test_an_entry_that_a_helper_has_undone_does_not_release_the_next_holders_lock(lock, run):
     async def release():
         lock.release()
 
     async def main():
-        first, second = asyncio.Event(), asyncio.Event()
-        holder = asyncio.create_task(next_holder(first, second))
-        if when == "during an earlier lock":
-            earlier = asyncio.create_task(hold(end := asyncio.Event()))
-            await asyncio.sleep(0)
-            assert not lock.acquire()
-            end.set()
-            await earlier
-        else:
-            assert lock.acquire()
-            await asyncio.create_task(release())
-        first.set()
-        while not lock.locked():
-            await asyncio.sleep(0)
-        assert when == "during an earlier lock" or not lock.acquire()
+        begin, finish = holder_of(lock)
+        assert lock.acquire()
+        await asyncio.create_task(release())
+        await begin()
+        assert not lock.acquire()
         assert lock.release() is False
-        second.set()
-        return await holder
-
-    async def next_holder(start, end):
-        await start.wait()
-        return await hold(end)
+        return await finish()
 
     assert run(main())
+
+
+@pytest.mark.parametrize("earlier_refusals", [0, 1])
+def test_a_refusal_outlasts_the_grant_to_a_task_that_was_started_before_it(
+    lock, run, earlier_refusals
+):
+    async def main():
+        for _ in range(earlier_refusals):
+            await be_refused(lock)
+        begin, finish = holder_of(lock)
+        await be_refused(lock)
+        await begin()
+        assert lock.release() is False
+        return await finish()
+
+    assert run(main())
+
+
+@pytest.mark.timing
+def test_a_refused_task_releases_its_helpers_lock_after_another_has_expired(lock, run):
+    async def poll():
+        while not lock.acquire():
+            await asyncio.sleep(0.02)
+
+    async def main():
+        lock.ttl = 300
+        begin, finish = holder_of(lock)
+        await begin()
+        lock.ttl = 60_000
+        assert not lock.acquire()
+        await asyncio.create_task(poll())
+        assert await finish()
+        assert lock.release() is None
+
+    run(main())
+
+
+@pytest.mark.timing
+def test_a_task_leaves_its_expired_lock_after_another_thread_has_acquired_it(lock, run):
+    has_lock, may_end = threading.Event(), threading.Event()
+
+    async def other():
+        with lock:
+            has_lock.set()
+            may_end.wait(5)
+
+    async def main():
+        lock.ttl = 300
+        thread = threading.Thread(target=lambda: asyncio.run(other()))
+        with lock:
+            await asyncio.sleep(0.35)
+            lock.ttl = 60_000
+            thread.start()
+            assert has_lock.wait(5)
+            assert not lock.acquire()
+        may_end.set()
+        thread.join()
+        assert await enter(lock)
+
+    run(main())
 
 
 def test_a_forked_child_is_refused_and_later_releases_its_own_lock(lock):
