@@ -114,11 +114,11 @@ def test_renewal_reaches_a_server_that_takes_longer_than_the_pause_between_renew
     run(main())
 
 
-def test_a_cancelled_renewal_ends_although_the_client_swallows_the_cancellation(masters, run):
+def test_after_a_swallowed_cancellation_its_task_ends_and_the_lock_stays_renewed(masters, run):
     async def main():
         async with manager_of(masters[:1], ttl_s=1.2) as manager:
             tasks, client = asyncio.all_tasks(), manager.redis_connections[0]
-            await manager.lock("res")
+            lock = await manager.lock("res")
             (renewal,) = asyncio.all_tasks() - tasks
 
             async def swallow(command):
@@ -128,7 +128,13 @@ def test_a_cancelled_renewal_ends_although_the_client_swallows_the_cancellation(
                     await asyncio.sleep(0)
 
             client.before = swallow
-            await soon(renewal.cancelled)
+            await soon(renewal.done)
+            commands = []
+            client.before = lambda command: asyncio.sleep(0, commands.append(command))
+            await soon(lambda: commands)
+            assert lock.valid
+            await lock.release()
+            await soon(lambda: asyncio.all_tasks() == tasks)
 
     run(main())
 
