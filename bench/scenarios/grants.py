@@ -4,8 +4,6 @@ Under contention, 10, 100 or 1,000 callers wait at once on one server, and each 
 1 ms. They use a plain, a fair, a write or a read lock, a semaphore or `lock_all`, with one client
 or with a client each. A single `lock_all` also waits for as many names, which are freed one by one.
 The table has the largest growth in the cost of a grant, from one size to the next.
-The client's CPU time grows most if 1,000 threads get a read lock at the same moment, because they
-then all wait for the GIL.
 """
 
 from __future__ import annotations

@@ -19,4 +19,5 @@ cdef class Parker:
     cdef bint permit
 
     cpdef park(self, int64_t timeout_ns)
+    cdef park_in_crowd(self, int64_t tick_ns, int64_t until_ns, Semaphore* gil_places)
     cpdef unpark(self)

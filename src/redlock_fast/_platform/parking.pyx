@@ -15,7 +15,12 @@ from libc.stdint cimport uint64_t
 
 from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport after_fork_in_child
-from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
+from redlock_fast._platform.threads cimport (
+    semaphore_init,
+    semaphore_post,
+    semaphore_try,
+    semaphore_wait,
+)
 
 from redlock_fast.errors import ConfigurationError
 
@@ -125,6 +130,30 @@ cdef class Parker:
             self.waiter = None
             self.permit = False
             timer.close()
+
+    cdef park_in_crowd(self, int64_t tick_ns, int64_t until_ns, Semaphore* gil_places):
+        """`park` for a tick, and then take one of `gil_places` while waiting for the GIL.
+
+        A tick that finds no place is skipped, unless it ends at `until_ns`. A thread that was woken
+        or has timed out waits for a place, but no longer than a tick.
+        """
+        cdef bint is_due = False, has_place = False
+        cdef int64_t end_ns
+        if self.hub is not None:
+            return self.park(min(tick_ns, until_ns - clock_ns()))
+        with nogil:
+            while not (is_due or has_place):
+                end_ns = min(clock_ns() + tick_ns, until_ns)
+                is_due = semaphore_wait(&self.semaphore, end_ns) or end_ns == until_ns
+                if not is_due and clock_ns() < end_ns:
+                    break       # a signal has arrived
+                has_place = semaphore_try(gil_places)
+            if is_due and not has_place:
+                has_place = semaphore_wait(gil_places, clock_ns() + tick_ns)
+        if has_place:
+            semaphore_post(gil_places)
+        self.permit = False
+        PyErr_CheckSignals()
 
     cpdef unpark(self):
         """End the current or the next `park`. Never switches greenlets."""
