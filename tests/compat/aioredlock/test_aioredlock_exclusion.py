@@ -139,6 +139,37 @@ def test_after_a_swallowed_cancellation_its_task_ends_and_the_lock_stays_renewed
     run(main())
 
 
+@pytest.mark.parametrize("is_first", [True, False], ids=["renewal first", "delete first"])
+def test_a_released_lock_ignores_a_renewal_that_has_swallowed_its_cancellation(
+    masters, run, caplog, is_first
+):
+    async def main():
+        async with manager_of(masters[:1], ttl_s=1.2) as manager:
+            tasks, client = asyncio.all_tasks(), manager.redis_connections[0]
+            lock = await manager.lock("res")
+            (renewal,) = asyncio.all_tasks() - tasks
+            has_begun, is_released = asyncio.Event(), asyncio.Event()
+
+            async def before(command):
+                if asyncio.current_task() is not renewal:
+                    await soon(lambda: renewal.done() or not is_first)
+                elif not has_begun.is_set():
+                    has_begun.set()
+                    with suppress(asyncio.CancelledError):
+                        await asyncio.Event().wait()
+                    await soon(lambda: is_released.is_set() or is_first)
+
+            client.before = before
+            await has_begun.wait()
+            await lock.release()
+            is_released.set()
+            await soon(lambda: asyncio.all_tasks() == tasks)
+            assert not lock.valid
+            assert "lost" not in caplog.text
+
+    run(main())
+
+
 def test_a_release_ends_the_calls_of_a_renewal_that_are_still_open(masters, run):
     async def main():
         async with manager_of(masters, ttl_s=1.2) as manager:
