@@ -60,5 +60,5 @@ def test_the_simulator_catches_a_refused_group_that_keeps_some_of_its_locks(monk
 
 def test_the_simulator_catches_a_group_granted_after_one_of_its_locks_was_lost(monkeypatch):
     assert not run.failure(WaitingGroups, 0, n=3)
-    monkeypatch.setattr(group, "_first_lost", lambda *_: None)
+    monkeypatch.setattr(group, "first_lost", lambda *_: None)
     assert is_found("held in part", scenario=WaitingGroups)

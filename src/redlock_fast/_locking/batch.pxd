@@ -1,3 +1,4 @@
+from redlock_fast._locking.call cimport Call
 from redlock_fast._locking.hold cimport Hold, new_hold
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session

@@ -1,15 +1,16 @@
 # Compiled by Cython, with the C types of batch.pxd and of the annotations.
 # cython: annotation_typing=True
-"""Plans that acquire or release many independent locks in one round."""
+"""Plans that acquire or release many locks in one round."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 
 import cython
 
 from redlock_fast._locking.by_token import await_delete
+from redlock_fast._locking.call import Call
 from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, SLICE, Plan, Wait
 from redlock_fast._locking.request import Request
@@ -126,6 +127,53 @@ def _count_all(
             session.recorder.count_refusal(keys[item], since_ns, now)
         else:
             session.recorder.count_grant(hold, since_ns, now)
+
+
+def try_in_order(
+    session: Session,
+    request: Request,
+    call: Call,
+    names: Mapping[bytes, str | bytes],
+    keys: list[bytes],
+    held: list[Hold],
+) -> Plan[tuple[list[Hold], Round] | None]:
+    """Try keys in one round, and add those before the first that fails to `held`.
+
+    Returns:
+        None if all were granted. Otherwise the attempts from the first failure on, and the round
+        that explains that failure.
+    """
+    count: cython.int = 0
+    kept: cython.int = 0
+    tokens = session.values(len(keys))
+    round = new_round(ACQUIRE, session.engine.n, keys, tokens, request.ttl_ms, ALL_MASTERS)
+    session.prepare(round, request)
+    holds = [new_hold(request, names[key], round, item) for item, key in enumerate(keys)]
+    try:
+        now = yield call.limit(round)
+        call.note(round, now)
+        while count < len(holds) and session.judge(holds[count], now, call.since_ns):
+            count += 1
+        if request.fence and count:
+            failed = yield from session.fencing.confirm(holds[:count])
+            if failed is not None:
+                return holds[:1], failed
+        held += holds[:count]
+        kept = count
+    finally:
+        session.abandon_all(holds[kept:])
+    return (holds[kept:], round) if kept < len(holds) else None
+
+
+def first_lost(session: Session, holds: list[Hold]) -> Hold | None:
+    """Return the first of these locks that has ended or expired, or None."""
+    hold: Hold
+    for hold in holds:
+        if hold.state is HELD and session.deadlines.refresh(hold) >= hold.deadline_ns:
+            session.lose(hold, "expired")
+        if hold.state is not HELD:
+            return hold
+    return None
 
 
 def release_many(
