@@ -42,8 +42,8 @@ def race(world, random):
     def judge():
         # Simultaneous `lock_all` calls that do not wait may rarely all be refused
         # (docs/operations/several-servers.md). Accept that once a run; `judge_totals` bounds its
-        # share.
-        may_fail = kind == "group" and not request.wait_ns
+        # share. A group's default wait is its retries times their delay, which may be 0 too.
+        may_fail = kind == "group" and not (request.wait_ns and world.retry_delay_ns)
         world.counts["group race"] += may_fail
         if may_fail and not winners and not world.counts["no group"]:
             world.counts["no group"] += 1
