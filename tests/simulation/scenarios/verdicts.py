@@ -85,7 +85,7 @@ class Healthy(kinds.Kinds):
             server.max_entries = max_entries
         # A client that does not fit in the server's queue may be overtaken until it resends its
         # entry, after `REFRESH_NS`. Allow one more pass for each 20 ms, a `worker`'s shortest hold.
-        if max_entries < self.processes:
+        if max_entries < 2 * self.processes:  # a client's readers have an entry of their own
             self.most_passes += REFRESH_NS // (20 * MS)
         return servers
 
