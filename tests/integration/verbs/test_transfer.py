@@ -1,10 +1,13 @@
 """`detach` reports a lost lock, and no key remains once the next holder has released the lock."""
 
+import asyncio
 import threading
 
 import pytest
+from support.bridge import soon
 from support.helpers import HOUR, all_have, are_clean, eventually, occupy, vacate, values_of
 
+import redlock_fast.asyncio
 from redlock_fast import LockLost
 
 
@@ -75,3 +78,28 @@ def test_a_master_that_misses_the_token_change_of_detach_keeps_no_key_after_rele
     proxy.heal()
     assert api.call(api.call(client.adopt, "job", token, HOUR).release)
     eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.parametrize("is_read", [False, True], ids=["unknown token", "known token"])
+def test_a_cancelled_detach_of_a_labelled_lock_leaves_only_a_token_that_the_program_knows(
+    run, masters, is_read
+):
+    async def main():
+        async with redlock_fast.asyncio.Redlock(masters.urls, owner=True) as client:
+            lock = await client.acquire("job", HOUR)
+            token = lock.token if is_read else None
+            for master in masters:
+                master.pause()
+            try:
+                detaching = asyncio.create_task(lock.detach())
+                await soon(lambda: not lock.held)
+                detaching.cancel()
+                await asyncio.wait([detaching])
+            finally:
+                for master in masters:
+                    master.resume()
+            assert detaching.cancelled()
+            assert token is None or await client.release_token("job", token)
+            await soon(lambda: are_clean(masters))
+
+    run(main())
