@@ -55,7 +55,6 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
             unanswered = expiry.unanswered
         if hold.state is not HELD or session.deadlines.refresh(hold) >= hold.deadline_ns:
             return None
-        is_known = hold.exposed
         tokens = session.begin_detach(hold)
     finally:
         end_turn([hold], turn)
@@ -68,26 +67,20 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
         if old != new:
             reason = yield from _replace_token(session, hold, old, new, call.since_ns)
         elif value != new:
-            reason = yield from _remove_label(session, hold, new, is_known)
+            reason = yield from _remove_label(session, hold, new)
     finally:
         session.finish_detach(hold, reason)
     return None if reason else new
 
 
-def _remove_label(session: Session, hold: Hold, token: bytes, is_known: bool) -> Plan[str]:
+def _remove_label(session: Session, hold: Hold, token: bytes) -> Plan[str]:
     """Remove the label from a detached lock's keys. Returns why the lock is lost, or "".
 
-    The token does not change, so it is usable even if no quorum replies. An interrupted call
-    deletes the keys, unless the token `is_known` to the program, which may have passed it on.
+    The token does not change, so it is usable even if no quorum replies.
     """
-    n = session.engine.n
-    make = partial(single_round, RETOKEN, n, hold.key, token + token, -1, hold.reached)
-    try:
-        round = yield from session.call().run(make)
-    except BaseException:
-        if not is_known:
-            _delete(session, hold, token, hold.reached)
-        raise
+    round = yield from session.call().run(
+        partial(single_round, RETOKEN, session.engine.n, hold.key, token + token, -1, hold.reached)
+    )
     return loss_reason(hold, session.driver.now()) if round.verdict(0) == NO else ""
 
 
@@ -120,13 +113,9 @@ def _replace_token(
     finally:
         for token, masters in unused.items():
             if masters:
-                _delete(session, hold, token, masters)
-
-
-def _delete(session: Session, hold: Hold, token: bytes, masters: int) -> None:
-    round = single_round(RELEASE, session.engine.n, hold.key, token, -1, masters)
-    round.lasts_ms = hold.longest_ms()
-    session.engine.clean_up(round)
+                round = single_round(RELEASE, engine.n, hold.key, token, -1, masters)
+                round.lasts_ms = hold.longest_ms()
+                engine.clean_up(round)
 
 
 def adopt(

@@ -80,14 +80,10 @@ def test_a_master_that_misses_the_token_change_of_detach_keeps_no_key_after_rele
     eventually(lambda: are_clean(masters))
 
 
-@pytest.mark.parametrize("is_read", [False, True], ids=["unknown token", "known token"])
-def test_a_cancelled_detach_of_a_labelled_lock_leaves_only_a_token_that_the_program_knows(
-    run, masters, is_read
-):
+def test_a_cancelled_detach_of_a_labelled_lock_leaves_its_key_to_release_token(run, masters):
     async def main():
         async with redlock_fast.asyncio.Redlock(masters.urls, owner=True) as client:
             lock = await client.acquire("job", HOUR)
-            token = lock.token if is_read else None
             for master in masters:
                 master.pause()
             try:
@@ -99,7 +95,7 @@ def test_a_cancelled_detach_of_a_labelled_lock_leaves_only_a_token_that_the_prog
                 for master in masters:
                     master.resume()
             assert detaching.cancelled()
-            assert token is None or await client.release_token("job", token)
+            assert await client.release_token("job", lock.token)
             await soon(lambda: are_clean(masters))
 
     run(main())
