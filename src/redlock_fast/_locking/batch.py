@@ -16,6 +16,7 @@ from redlock_fast._locking.plan import ALL_MASTERS, SLICE, Plan, Wait
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
+from redlock_fast._platform.threads import let_others_run
 from redlock_fast._protocol.round.round import Round, new_round
 from redlock_fast._protocol.round.rules import FOREVER, NO, NO_QUORUM
 from redlock_fast._protocol.wire.commands import ACQUIRE
@@ -154,6 +155,7 @@ def try_in_order(
         call.note(round, now)
         while count < len(holds) and session.judge(holds[count], now, call.since_ns):
             count += 1
+            let_others_run(count)
         if request.fence and count:
             failed = yield from session.fencing.confirm(holds[:count])
             if failed is not None:
