@@ -2,6 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t
 
 from redlock_fast._locking.hold cimport Hold, LockView
+from redlock_fast._locking.kinds.ownership cimport is_nested
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport now_ns
 from redlock_fast._platform.forks cimport generation
