@@ -31,6 +31,7 @@ class World:
 
     Attributes:
         actions: maps each action, a function of the world and a `Random`, to its weight.
+        cancel_share: the share of calls that are cancelled within their first round trips.
         reaches: events in `counts` that must occur within the scenario's first seeds.
             test_simulation.py checks this, to show that the scenario reaches its intended states.
         keys: the names that clients compete for. Only their locks are checked after each event.
@@ -51,6 +52,7 @@ class World:
 
     actions = None
     reaches = ()
+    cancel_share = 0.1
     length = 60  # actions in one run
     pauses_ms = (0, 0, 1, 5, 60, 300)
     keys = (b"a", b"b")

@@ -23,3 +23,20 @@ class Tokens(World):
     pauses_ms = (0, 1, 1, 5, 5, 30)
     keys = (b"a",)
     ttls_ms = (300, 5000)
+
+
+class FailedTransfers(Tokens):
+    """A `detach` that is cancelled leaves no key, unless the program knows a token."""
+
+    actions = dict.fromkeys(faults.CONNECTIONS, 0.5) | {
+        verbs.acquire: 8,
+        verbs.token: 2,
+        verbs.extend: 3,
+        verbs.detach: 8,
+        verbs.adopt: 2,
+        verbs.release_token: 2,
+    }
+    reaches = ("adoption", "failed detach of a known token", "failed detach of an unknown token")
+    cancel_share = 0.9
+    keys = (b"a", b"b", b"c")
+    ttls_ms = (300, 60_000)

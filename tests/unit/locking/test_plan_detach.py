@@ -12,6 +12,8 @@ from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.renewal.extend import renew
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.transfer import detach
+from redlock_fast._protocol.round.round import Round
+from redlock_fast._protocol.wire.commands import EXTEND
 from redlock_fast.errors import NoQuorum
 
 FAILURE = b"-ERR failed\r\n"
@@ -109,3 +111,37 @@ def test_a_key_that_keeps_the_old_token_is_deleted_and_the_others_stay():
     token = detached(world, hold)
     world.sleep(10 * MS)
     assert world.values() == [None, token, token]
+
+
+@pytest.mark.parametrize("step", ["label", "new token", "new token after a lost extension"])
+@pytest.mark.parametrize("read", ["never", "before", "meanwhile", "after"])
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_cancelled_detach_deletes_its_keys_unless_the_program_has_read_a_token(
+    step, read, has_run
+):
+    world = World(1)
+    session, (master,) = world.session, world.masters
+    session.label_suffix = owner_field("us" if step == "label" or read == "before" else False)
+    hold = world.acquire()
+    if step != "label":
+        assert world.extend(hold)
+    if "lost" in step:
+        master.stopped = True
+        world.begin(Round(EXTEND, 1, [b"k"], [hold.token], 1000))
+        world.cut(0)
+        master.stopped = False
+        world.settle()
+    tokens = [session.expose(hold)] if read == "before" else []
+    round = next(plan := detach(session, hold))
+    if has_run:
+        world.run_round(round)
+    if read == "meanwhile":
+        tokens.append(session.expose(hold))
+    plan.close()
+    tokens.append(session.expose(hold))
+    world.settle()
+    # A token that was read only meanwhile is the new one, which the key may never have got.
+    stays = read == "before" or (read == "meanwhile" and (has_run or step == "label"))
+    assert (world.values()[0] in tokens) if stays else world.clean()
+    if read in ("never", "after"):
+        assert tokens[-1] not in b" ".join(word for words in master.seen for word in words)
