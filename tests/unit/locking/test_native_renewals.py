@@ -247,3 +247,19 @@ def test_detach_sends_no_extension_that_could_cut_the_next_holders_ttl_if_none_i
     assert other.run(adopt(other.session, Request(60_000), b"k", b"k", token))
     world.sleep(0)  # the first holder's commands reach the last master
     assert late.pttl(b"k", world.now) == 60_000 * MS
+
+
+def test_detach_waits_for_a_renewal_that_ends_before_an_earlier_one_at_max_hold():
+    """Both are shortened to whole ms, and so the earlier one can end a fraction of a ms later."""
+    client = Renewed(max_hold_ns=1400 * MS + MS // 2)
+    world, (master,) = client.world, client.world.masters
+    token = world.session.expose(client.hold)
+    world.sleep(MS // 4)
+    client.native.work(TTL // 2 + 50)
+    world.sleep(MS * 4 // 5)
+    master.delay_ns = 200 * MS
+    client.native.work(TTL // 3)
+    assert sum(name_of(words) == "extend" for words in master.seen) == 2
+    arrives_ns = world.now + 100 * MS
+    assert world.run(detach(world.session, client.hold)) == token
+    assert world.now > arrives_ns
