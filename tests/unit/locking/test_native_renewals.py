@@ -263,3 +263,15 @@ def test_detach_waits_for_a_renewal_that_ends_before_an_earlier_one_at_max_hold(
     arrives_ns = world.now + 100 * MS
     assert world.run(detach(world.session, client.hold)) == token
     assert world.now > arrives_ns
+
+
+def test_each_shard_behind_a_proxy_gets_the_script_of_a_native_renewal():
+    def shard(words):
+        master.known.clear()  # as if each command reached another server
+
+    client = Renewed()
+    world, (master,) = client.world, client.world.masters
+    client.keeper.add(world.acquire(b"other", TTL))
+    master.answers["script"] = shard
+    client.native.work(2 * TTL)
+    assert None not in world.values() + world.values(b"other")
