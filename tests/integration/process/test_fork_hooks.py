@@ -265,3 +265,31 @@ assert renewals() > before
 assert server.dbsize() == len(locks) and all(client.release_many(locks))
 assert in_child({fork}, lambda: pair(client, "child")) == 0
 """)
+
+
+def test_a_signal_handler_that_raises_at_the_end_of_a_fork_does_not_end_the_renewals(check):
+    """A hook that is written in C sends the signal just before ours runs."""
+    first = """
+import ctypes, functools, os, signal
+import logging  # its own hook is Python code, which must not get the signal
+def time_limit(*_):
+    raise TimeoutError
+signal.signal(signal.SIGUSR1, time_limit)
+send = functools.partial(getattr(ctypes.PyDLL(None), "raise"), signal.SIGUSR1)
+os.register_at_fork(after_in_parent=send)
+"""
+    script = """
+client = Redlock(url)
+lock = client.acquire("job", 2000, renew=True)
+try:
+    if os.fork() == 0:
+        os._exit(0)
+    time.sleep(10)
+except TimeoutError:
+    os.wait()
+else:
+    sys.exit("the program did not get its exception")
+time.sleep(2.5)
+assert server.exists("job") and lock.release()
+"""
+    check(script, first)
