@@ -184,6 +184,31 @@ def openssl(version):
     return f"{loaded}: {suite(sys.executable, *TLS_TESTS, marks='not slow', **env)}"
 
 
+def uv():
+    """Test an imitation of uv's interpreters. The workflow `uv.yml` tests the real ones."""
+    python = toolchains.python_like_uvs()
+    stripped = python.with_name("python-stripped")
+    run("strip", python, "-o", stripped)
+    # Check the setup first: the tests would also pass with a shared `_ssl`, or on the other path.
+    for each, is_native in ((python, True), (stripped, False)):
+        check = (
+            "import sys, support.tls_paths as paths; assert '_ssl' in sys.builtin_module_names;"
+            f"assert paths.HAS_NATIVE_TLS is {is_native}"
+        )
+        run(each, "-c", check, cwd=ROOT / "tests")
+
+    def pytest(interpreter, *arguments):
+        command = interpreter, "-m", "pytest", "-q", *arguments
+        return run(*command, REDLOCK_SERVER=find_server()).splitlines()[-1]
+
+    forks = FORK_TESTS, "tests/integration/process/test_fork.py"
+    tests = suite(python, *TLS_TESTS, *forks, marks="not slow")
+    hooks = pytest(python, "-mslow", "-kTLS", "tests/integration/process/test_fork_hooks.py")
+    files = (f"tests/integration/tls/test_{name}.py" for name in ("choice_of_path", "over_tls"))
+    fallback = pytest(stripped, "-mnot slow", *files)
+    return f"imitated; TLS and forks: {tests}; {hooks}; stripped, on the fallback: {fallback}"
+
+
 def aarch64():
     libraries, remedy = "/usr/aarch64-linux-gnu", "apt install qemu-user libc6-arm64-cross"
     need(f"{libraries}/lib/ld-linux-aarch64.so.1", remedy)
@@ -253,6 +278,7 @@ PLATFORMS = {
     "musl": musl,
     "openssl-1.1.1": lambda: openssl("1.1.1"),
     "openssl-4": lambda: openssl("4"),
+    "uv": uv,
     "aarch64": aarch64,
     "windows": windows,
     "msvc-syntax": msvc_syntax,

@@ -150,30 +150,77 @@ def musl_python():
     return folder / "python3.11"
 
 
-def ssl_module(version):
-    """A folder with an `_ssl` for this interpreter that loads conda-forge's OpenSSL `version`."""
+def ssl_source():
+    """The path of `_ssl.c`, for a new `_ssl` in this interpreter."""
     if sys.version_info[:2] != (3, 11) or "_ssl" in sys.builtin_module_names:
         raise Missing("needs CPython 3.11 with `_ssl` as a shared module, such as Debian's")
-    prefix = conda(f"openssl-{version}", f"openssl={version}", package="openssl")
-    folder = prefix / "python"
+    folder = CACHE / "python3.11"
     source = folder / "Modules" / "_ssl.c"
     if not source.exists():
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(parents=True, exist_ok=True)
         archive = debian_source("python3.11", "bookworm")
         run("tar", "xf", archive, "--strip-components=1", "--wildcards", "*/Modules", cwd=folder)
+    return source
+
+
+def ssl_module(version):
+    """A folder with an `_ssl` for this interpreter that loads conda-forge's OpenSSL `version`."""
+    original = ssl_source()
+    prefix = conda(f"openssl-{version}", f"openssl={version}", package="openssl")
+    folder = prefix / "python"
+    folder.mkdir(exist_ok=True)
+    source = folder / "_ssl.c"
     # Make _ssl.c compile with OpenSSL 4, which hides the fields of ASN1_STRING, and has removed the
     # functions for single protocol versions, such as `TLSv1_method`.
     string = r"(name->d\.ip|uri)"
-    code = re.sub(rf"{string}->length", r"ASN1_STRING_length(\1)", source.read_text())
+    code = re.sub(rf"{string}->length", r"ASN1_STRING_length(\1)", original.read_text())
     source.write_text(re.sub(rf"{string}->data", r"ASN1_STRING_get0_data(\1)", code))
     removed = ("SSL3", "TLS1_METHOD", "TLS1_1_METHOD", "TLS1_2_METHOD")
     run(
         *("cc", "-shared", "-fPIC", source, "-o", folder / "_ssl.so"),
         *(f"-DOPENSSL_NO_{name}=" for name in removed),
-        *(f"-I{prefix}/include", f"-I{sysconfig.get_path('include')}"),
+        *(f"-I{prefix}/include", f"-I{sysconfig.get_path('include')}", f"-I{original.parent}"),
         *(f"-L{prefix}/lib", f"-Wl,-rpath,{prefix}/lib", "-lssl", "-lcrypto"),
     )
     return folder
+
+
+def python_like_uvs():
+    """This interpreter, linked anew like uv's: `_ssl` is built in, and its OpenSSL is not exported.
+
+    It is in a virtual environment that has the packages of this one.
+    """
+    source, setting = ssl_source(), sysconfig.get_config_var
+    parts, headers = Path(setting("LIBPL")), setting("INCLUDEPY")
+    if not (parts / setting("LIBRARY")).exists():
+        raise Missing("needs a CPython with a static libpython, such as Debian's or pyenv's")
+    openssl = conda("openssl-static", "libopenssl-static=3.5", package="libopenssl-static")
+    folder = CACHE / "uv"
+    shutil.rmtree(folder, ignore_errors=True)
+    objects, python = folder / "objects", folder / "bin" / "python"
+    objects.mkdir(parents=True)
+    python.parent.mkdir()
+    shutil.copy(Path(sys.prefix, "pyvenv.cfg"), folder)
+    (folder / "lib").symlink_to(Path(sys.prefix, "lib"))
+    # `--exclude-libs` hides the symbols of every archive, so Python's own is unpacked.
+    run("ar", "x", parts / setting("LIBRARY"), cwd=objects)
+    table = (parts / "config.c").read_text()
+    table = table.replace("/* -- ADDMODULE MARKER 1 -- */", "PyObject *PyInit__ssl(void);")
+    table = table.replace("/* -- ADDMODULE MARKER 2 -- */", '{"_ssl", PyInit__ssl},')
+    (objects / "config.c").write_text(table)
+    run(
+        *("cc", "-c", "-O2", "-DNDEBUG", "-DPy_BUILD_CORE_BUILTIN", "config.c", source),
+        *(f"-I{openssl}/include", f"-I{headers}", f"-I{headers}/internal"),
+        cwd=objects,
+    )
+    run(
+        *("cc", "-no-pie", "-rdynamic", "-Wl,--exclude-libs,ALL", "-Wl,--strip-debug"),
+        *(parts / "python.o", *sorted(objects.glob("*.o")), "-o", python),
+        *(openssl / "lib" / "libssl.a", openssl / "lib" / "libcrypto.a"),
+        *(setting("MODLIBS") + " " + setting("SYSLIBS")).split(),
+    )
+    shutil.rmtree(objects)
+    return python
 
 
 def debian_source(package, release):
