@@ -2,6 +2,7 @@
 # find breaking changes early. `shuffled` runs them in a new order, and prints its seed.
 # `mutants` checks that the simulator or a test finds each planted bug.
 # `sanitize` runs the stress test, on new seeds, and the quick and extra tests under the sanitizers.
+# `uv` tests native TLS on the newest builds of uv's interpreters.
 name: canary
 
 on:
@@ -81,3 +82,10 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make sanitize PYTHON=python TIME=600
+
+  uv:
+    uses: ./.github/workflows/uv.yml # zizmor: ignore[self-repository]
+    with:
+      newest: true
+    permissions:
+      contents: read
