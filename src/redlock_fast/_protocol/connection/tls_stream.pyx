@@ -40,14 +40,21 @@ _CLOSE_CAUSES = {
 }
 
 
-cpdef tuple describe_failure(error):
-    """Return (outcome, cause, reason) for an `ssl.SSLError`. truststore's lack some attributes."""
+cpdef tuple describe_failure(error, bint is_open=False):
+    """Return (outcome, cause, reason) for an `ssl.SSLError`. truststore's lack some attributes.
+
+    Args:
+        is_open: the handshake is known to have succeeded.
+    """
     cdef str name = (getattr(error, "reason", None) or "").replace("_", " ").lower()
     if isinstance(error, ValueError):       # `ssl.SSLCertVerificationError`
         code = getattr(error, "verify_code", 0)
         why = str(getattr(error, "verify_message", error)) + _REMEDIES.get(code, "")
         reason = "wrong name" if code in _WRONG_NAME else "certificate"
         return "CONFIG", f"the server's certificate was refused: {why}", reason
+    # OpenSSL 3.5 says this of any bad record. An older `ssl` has no name for it, or a wrong one.
+    if not is_open and "record layer failure" in str(error):
+        name = "wrong version number"
     return _describe_named(name, error.strerror)
 
 
@@ -147,6 +154,8 @@ cdef class TlsStream:
         """Decrypt the complete records into `plain`, and buffer a partial one."""
         cdef bytes data
         cdef Py_ssize_t size = 0
+        if self.tls is None:        # the server has spoken first
+            self.step_handshake()
         if records:
             self.incoming.write(records)
         if not self.open:
@@ -179,5 +188,5 @@ cdef class TlsStream:
         return 0
 
     cdef int _failed(self, object error) except -1:
-        self.trouble = describe_failure(error)
+        self.trouble = describe_failure(error, self.open)
         return 0
