@@ -46,6 +46,7 @@ VALUES = {
     "wait": (*v.WAITS, *TYPES, None, math.inf),
     "timeout": (*v.WAITS, *TYPES, None),
     "max_hold": (None, math.inf, 200_000, 5_000_000_000, timedelta(hours=2)),
+    "min_hold": (None, 30_000, 90_000, 5_000_000_000, *TYPES),
     "on_lost": (None, Made("function", lambda t: lambda lock, reason: t.losses.append(reason))),
     "confirm": (None, *BOOLS),
     **dict.fromkeys(("confirm_release", "quarantine", "fence_from_clock", "keep_gil"), BOOLS),
@@ -90,17 +91,22 @@ async def contend(t, member, attempt):
     keys = [v.encoded(settings.get("prefix", "")) + v.encoded(name) for name in names]
     if "limit" in given:
         keys = [b"%s:permit:%d" % (keys[0], i) for i in range(given["limit"])]
-    ttl = t.seconds(given["ttl"])
-    if t.seconds(given.get("max_hold")) < ttl:
-        given["max_hold"] = given["ttl"]
     if given["wait"] is None:
         wait = 0, settings["retries"] * t.seconds(settings["retry_delay"], limit=False)
     else:
         wait = [t.seconds(given["wait"])] * 2
+    stays = t.seconds(given.get("min_hold") or 0)
+    if 0 < stays <= wait[1]:
+        given["min_hold"], stays = None, 0
+    ttl = max(t.seconds(given["ttl"]), stays)
+    if t.seconds(given.get("max_hold")) < ttl:
+        given["max_hold"] = given["min_hold" if ttl == stays else "ttl"]
     lasts = given.get("renew") and t.seconds(given.get("max_hold"))
     refusal = () if "acquire" in member or "try" in member else NotAcquired
     count = 1 if "limit" in given else None
-    await t.contend(attempt, keys, wait=wait, ttl=ttl, lasts=lasts, refusal=refusal, count=count)
+    await t.contend(
+        attempt, keys, wait=wait, ttl=ttl, lasts=lasts, stays=stays, refusal=refusal, count=count
+    )
 
 
 @scenario(FACADES, "Redlock Redlock.acquire", STATES, LONG_STATES)

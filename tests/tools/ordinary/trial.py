@@ -222,7 +222,9 @@ class Trial:
             timer.start()
             self.stack.callback(timer.cancel)
 
-    async def contend(self, attempt, keys, *, wait, ttl, lasts=None, refusal=(), count=None):
+    async def contend(
+        self, attempt, keys, *, wait, ttl, lasts=None, stays=0, refusal=(), count=None
+    ):
         """Run `attempt(body)`, against a rival unless the state is "free", and check the result.
 
         Args:
@@ -230,6 +232,7 @@ class Trial:
             wait: the minimum and maximum seconds after which the attempt gives up.
             ttl: the expected ttl of the keys, in seconds.
             lasts: the seconds until renewal ends.
+            stays: the seconds from the grant for which the keys outlast the attempt.
             refusal: the exception that means that another client holds the lock.
             count: how many of the keys the attempt acquires; by default all.
         """
@@ -260,7 +263,10 @@ class Trial:
             if entries:
                 raise
         expect(len(entries), int(busy < math.inf), "the number of grants")
-        if entries:
+        if entries and stays:
+            assert not any(self.servers.rival.acquire_many(keys, 1000)), "a repeat within min_hold"
+            self.expect_ttl(keys, stays, occupied + busy)
+        elif entries:
             await self.expect_free(keys)
         else:
             self.expect_duration(started, *wait)

@@ -1,10 +1,14 @@
-"""Decide what fails a trial, besides a crash or a hang: an undocumented error, or two holders."""
+"""Decide what fails a trial, besides a crash or a hang.
+
+That is an undocumented error, two holders, or work that is repeated within its `min_hold`.
+"""
 
 import logging
 import os
 import re
 import sys
 import threading
+import time
 import traceback
 import weakref
 
@@ -84,12 +88,25 @@ class Background(logging.Handler):
 
 
 class Holders:
-    """The latest exclusive lock of each name, by weak reference, so that callers can drop it."""
+    """Judges each exclusive lock by the earlier ones of its name.
+
+    Attributes:
+        latest: the latest lock of each name, by weak reference, so that callers can drop it.
+        kept_until: the time before which a `min_hold` keeps each name from being granted.
+    """
 
     def __init__(self):
-        self.latest = {}
+        self.latest, self.kept_until = {}, {}
+
+    def succeeded(self, lock, began, min_hold):
+        # Allow for clock drift, and for a hand-over, whose key is up to a tenth of its ttl older.
+        age_s = min(lock.ttl / 10, 50) / 1000
+        self.kept_until[lock.resource] = began - age_s + 0.95 * min_hold.total_seconds()
 
     def granted(self, lock):
+        until = self.kept_until.get(lock.resource, 0)
+        if lock and time.monotonic() < until:
+            fail(f"a repeat within min_hold: {lock!r}")
         before = self.latest.get(lock.resource)
         self.latest[lock.resource] = weakref.ref(lock)
         other = before and before()

@@ -5,8 +5,9 @@
 
 Each trial is a child process. Its seed chooses threads, asyncio or gevent; TCP, native TLS or the
 TLS fallback; and how often clients close, finalizers run, connections break and handshakes stall.
-A crash, a sanitizer's report, a hang, an undocumented exception or two holders fail it. A seed does
-not fix the order in which threads run, so a failure may need several repetitions.
+A crash, a sanitizer's report, a hang, an undocumented exception, two holders or a repeat within
+`min_hold` fail it. A seed does not fix the order in which threads run, so a failure may need
+several repetitions.
 
 It tests whichever build is importable. Preload libasan for one with REDLOCK_SANITIZE=address.
 """

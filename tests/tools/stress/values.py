@@ -3,6 +3,8 @@
 Every call passes every parameter. So no wait is unlimited, and no default names another server.
 """
 
+from datetime import timedelta
+
 BOOLS = False, True
 TTLS = 60, 300, 1000, 2000, 3000  # short enough for renewals and losses within a trial
 TTLS_S = tuple(ms / 1000 for ms in TTLS)
@@ -67,6 +69,8 @@ VALUES = {
         "timeout": (0, 1, 20),
         "renew": (False, True, True),
         "max_hold": (None, None, 3000),
+        # Short, because a key that stays keeps all other calls off its name.
+        "min_hold": (None, None, timedelta(milliseconds=100), timedelta(milliseconds=400)),
         "on_lost": (None, lambda c: c.world.on_lost),
         "fence": (False, quarantine),
         "confirm": (None, *BOOLS),
