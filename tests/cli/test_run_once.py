@@ -1,0 +1,81 @@
+"""`run --min-hold` runs a scheduled job on one machine."""
+
+import signal
+
+import pytest
+from support.command_line import call, environment, line_of, start
+from support.helpers import are_clean, closed_port
+
+__all__ = ["call", "environment", "start"]  # marks the imported fixtures as used
+
+pytestmark = [pytest.mark.linux("run"), pytest.mark.extra]
+
+RUN = "run", "job", "--min-hold=2m"
+
+
+def left_ms(masters):
+    return sorted(master.command("PTTL", "job") for master in masters)[1]
+
+
+def test_one_machine_runs_the_job_and_the_others_exit_in_silence(start, masters):
+    processes = [start(*RUN, "--", "echo", "ran") for _ in range(3)]
+    ends = sorted((*each.communicate(timeout=30), each.returncode) for each in processes)
+    assert ends == [("", "", 75), ("", "", 75), ("ran\n", "", 0)]
+    assert 60_000 < left_ms(masters) <= 120_000
+
+
+@pytest.mark.parametrize("option", ["--try", "--wait=100ms"])
+def test_a_later_machine_is_silent_however_it_waits(call, option):
+    assert call(*RUN, "--", "true") == (0, "", "")
+    assert call(*RUN, option, "--", "echo", "ran") == (75, "", "")
+
+
+@pytest.mark.parametrize(
+    ("command", "status"),
+    [(["false"], 1), (["no-such-program"], 127), (["sh", "-c", "kill -9 $$"], -signal.SIGKILL)],
+)
+def test_a_failure_releases_the_lock(call, masters, command, status):
+    assert call(*RUN, "--", *command)[0] == status
+    assert are_clean(masters)
+
+
+def test_a_job_that_dies_of_sigterm_releases_the_lock(start, masters):
+    process = start(*RUN, "--", "sh", "-c", "echo; exec sleep 60")
+    line_of(process)
+    process.terminate()
+    assert process.wait(30) == -signal.SIGTERM
+    assert are_clean(masters)
+
+
+def test_a_job_that_outlasts_its_min_hold_releases_the_lock(call, masters):
+    assert call("run", "job", "--min-hold=200ms", "--try", "--", "sleep", "0.3")[0] == 0
+    assert are_clean(masters)
+
+
+def test_an_outage_is_not_silent(call):
+    with closed_port() as port:
+        url = f"redis://127.0.0.1:{port}"
+        status, _, errors = call(*RUN, "--wait=100ms", "--", "true", REDLOCK_MASTERS=url)
+    assert status == 69
+    assert "refused" in errors
+
+
+@pytest.mark.parametrize(
+    ("option", "why"),
+    [
+        ("--min-hold=0s", "--min-hold must be above 0"),
+        ("--wait=2m", "--wait must be below --min-hold"),
+        ("--limit=2", "--min-hold cannot be used with --limit"),
+    ],
+)
+def test_options_that_cannot_work_are_refused(call, option, why):
+    status, out, errors = call(*RUN, option, "--", "echo", "ran")
+    assert (status, out) == (64, "")
+    assert why in errors
+
+
+def test_a_min_hold_above_the_max_ttl_of_a_quarantine_is_refused(call, tmp_path):
+    (tmp_path / "locks.toml").write_text("quarantine = true")
+    status, out, errors = call(*RUN, "--config", tmp_path / "locks.toml", "--", "echo", "ran")
+    assert (status, out) == (64, "")
+    assert "min_hold: 120000 ms is above this client's max_ttl" in errors
