@@ -48,6 +48,10 @@ cdef class BackgroundRounds:
         finally:
             runner.reactor.lock.give()
 
+    def poll(self):
+        """Handle the replies that have arrived."""
+        self.runner.catch_up()
+
     def interrupt(self):
         """End the current or the next wait of `run`."""
         self.runner.parker.unpark()
