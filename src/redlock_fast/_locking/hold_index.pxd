@@ -10,13 +10,16 @@ cdef object HELD
 
 @cython.final
 cdef class HoldIndex:
-    cdef dict holds
-    cdef readonly dict others
+    cdef readonly dict holds, others
     cdef Settings settings
     cdef Deadlines deadlines
 
+    cpdef add_attempt(self, Hold hold)
+    cpdef add_exposed(self, Hold hold)
+    cpdef pass_to_waiter(self, Hold hold)
     cpdef add(self, Hold hold, Hold earlier, int64_t now)
     cdef _add_other(self, Hold hold)
+    cpdef bint vacate(self, Hold hold) except -1
 
     @cython.locals(others=dict)
     cpdef discard(self, Hold hold)

@@ -1,11 +1,15 @@
 # Compiled by Cython, with the C types of hold_index.pxd.
-"""Finds a client's locks by their key, so that any reply about that key can show their loss."""
+"""The table of a client's locks by their key. Only this module changes it.
+
+Local callers look there for a lock to wait behind, and any reply about a key for the locks whose
+loss it shows.
+"""
 
 from __future__ import annotations
 
 import cython
 
-from redlock_fast._locking.hold import HELD, Hold
+from redlock_fast._locking.hold import HELD, TRYING, Hold
 from redlock_fast._locking.label import token_of
 from redlock_fast._locking.renewal.deadlines import Deadlines
 from redlock_fast._locking.request import Settings
@@ -17,16 +21,31 @@ class HoldIndex:
     """The locks of one `Session`, by key.
 
     Attributes:
-        holds: `WaitQueues.holds`, which has room for one exclusive lock of each key.
+        holds: at most one exclusive lock or attempt for each key. A batch's locks enter it once
+            they are granted, but its attempts never do.
         others: the locks that are not in `holds`, as an ordered set for each key. These are read
             locks, and locks whose place a later one has taken without proving their loss.
     """
 
-    def __init__(self, holds: dict[bytes, Hold], settings: Settings, deadlines: Deadlines) -> None:
-        self.holds = holds
+    def __init__(self, settings: Settings, deadlines: Deadlines) -> None:
+        self.holds: dict[bytes, Hold] = {}
         self.others: dict[bytes, dict[Hold, None]] = {}
         self.settings = settings
         self.deadlines = deadlines
+
+    # -- writing
+
+    def add_attempt(self, hold: Hold) -> None:
+        """List an attempt if its key has no entry, so that local callers do not compete with it."""
+        self.holds.setdefault(hold.key, hold)
+
+    def add_exposed(self, hold: Hold) -> None:
+        """List a lock if its key has no entry, so that `release_token` finds it by its token."""
+        self.holds.setdefault(hold.key, hold)
+
+    def pass_to_waiter(self, hold: Hold) -> None:
+        """Give a key's entry to a local waiter's lock, which was granted or is handed over."""
+        self.holds[hold.key] = hold
 
     def add(self, hold: Hold, earlier: Hold | None, now: int) -> None:
         """List a lock that was granted `now`. `earlier` is its key's entry in `holds`."""
@@ -44,6 +63,13 @@ class HoldIndex:
         if hold.state is HELD:
             self.others.setdefault(hold.key, empty)[hold] = None
 
+    def vacate(self, hold: Hold) -> bool:
+        """Remove a lock or attempt from `holds`. Returns whether it was there."""
+        if self.holds.get(hold.key) is not hold:
+            return False
+        del self.holds[hold.key]
+        return True
+
     def discard(self, hold: Hold) -> None:
         """Remove a lock that has ended from `others`, if it is there."""
         others = self.others.get(hold.key)
@@ -51,6 +77,12 @@ class HoldIndex:
             others.pop(hold, None)
             if not others:
                 del self.others[hold.key]
+
+    # -- reading
+
+    def attempts(self) -> list[Hold]:
+        """Return the attempts in progress, behind which local callers may be waiting."""
+        return [hold for hold in list(self.holds.values()) if hold.state is TRYING]
 
     def find(self, key: bytes) -> list[Hold]:
         """Return the locks on a key that have not ended, even if they have expired."""

@@ -84,7 +84,7 @@ class PermitWaiter(Waiter):
         name = name + suffix.decode() if isinstance(name, str) else name + suffix
         hold = Waiter._new_attempt(self, name, key)
         if self.offer is None:
-            self.session.queues.holds.setdefault(key, hold)  # so local callers try other permits
+            self.session.index.add_attempt(hold)  # so local callers try other permits
         return hold
 
     def _ends_with(self, round: Round, now: cython.longlong) -> bool:
