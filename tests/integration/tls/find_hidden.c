@@ -20,7 +20,7 @@ int main(void)
     while (scanf("%99s", name) == 1) {
         int is_open = rl_open_symbol_table(&table, &image, "known");
         void *found = is_open ? rl_hidden_function(&table, name) : NULL;
-        const char *failure = table.lacks_resources ? "later" : "none";
+        const char *failure = table.may_succeed_later ? "later" : "none";
         puts(found == (void *)wanted ? "wanted" : found ? "another" : failure);
         rl_close_symbol_table(&table);
         fflush(stdout);

@@ -40,12 +40,8 @@ _CLOSE_CAUSES = {
 }
 
 
-cpdef tuple describe_failure(error, bint is_open=False):
-    """Return (outcome, cause, reason) for an `ssl.SSLError`. truststore's lack some attributes.
-
-    Args:
-        is_open: the handshake is known to have succeeded.
-    """
+cpdef tuple describe_failure(error):
+    """Return (outcome, cause, reason) for an `ssl.SSLError`. truststore's lack some attributes."""
     cdef str name = (getattr(error, "reason", None) or "").replace("_", " ").lower()
     if isinstance(error, ValueError):       # `ssl.SSLCertVerificationError`
         code = getattr(error, "verify_code", 0)
@@ -53,8 +49,8 @@ cpdef tuple describe_failure(error, bint is_open=False):
         reason = "wrong name" if code in _WRONG_NAME else "certificate"
         return "CONFIG", f"the server's certificate was refused: {why}", reason
     # OpenSSL 3.5 says this of any bad record. An older `ssl` has no name for it, or a wrong one.
-    if not is_open and "record layer failure" in str(error):
-        name = "wrong version number"
+    if "record layer failure" in str(error):
+        return "PROTO", "TLS failed: record layer failure; does the port speak TLS?", "TLS"
     return _describe_named(name, error.strerror)
 
 
@@ -188,5 +184,5 @@ cdef class TlsStream:
         return 0
 
     cdef int _failed(self, object error) except -1:
-        self.trouble = describe_failure(error, self.open)
+        self.trouble = describe_failure(error)
         return 0
