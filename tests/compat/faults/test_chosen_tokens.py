@@ -156,7 +156,8 @@ def test_the_delete_of_a_failed_release_does_not_end_the_next_lock(master, proxy
 def test_a_lock_with_a_default_timeout_expires_after_a_failed_release(make_local_masters):
     masters = make_local_masters(1)
     with redis.from_url(masters.urls[0]) as client:
-        lock = python_redis_lock.Lock(client, "res", id="chosen")
+        # Without a signal, whose list would count as a second expired key.
+        lock = python_redis_lock.Lock(client, "res", id="chosen", signal_expire=0)
         lock.default_timeout = 10
         assert lock.acquire()
         client.save()

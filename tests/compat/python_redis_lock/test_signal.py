@@ -1,0 +1,99 @@
+"""A waiter of the original sleeps until a signal comes, so each release must send one."""
+
+import socket
+import time
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+import redis
+from support.helpers import HOUR, Monitor, calls_of, eventually
+
+from redlock_fast import Redlock
+from redlock_fast.compat._shared.fast_path.fast import Fast
+from redlock_fast.compat.python_redis_lock import Lock, NotAcquired
+
+KEY, SIGNAL = "lock:res", "lock-signal:res"
+
+
+@pytest.fixture
+def server(make_local_masters):
+    return make_local_masters(1)[0]
+
+
+@pytest.mark.parametrize("chosen", [None, "mine"])
+def test_a_delete_through_the_programs_connection_has_its_signal(server, make_proxy, chosen):
+    proxy = make_proxy(server)
+    with redis.from_url(proxy.url) as client:
+        lock = Lock(client, "res", id=chosen, signal_expire=HOUR)
+        assert lock.acquire()
+        client.client_kill_filter(_type="normal")  # as the server's idle timeout does
+        time.sleep(0.11)  # a younger lock is released without a look at the connection
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            proxy.master = SimpleNamespace(port=silent.getsockname()[1])
+            lock.release()
+            keys = server.keys()
+            proxy.master = server
+        proxy.reset()
+        eventually(lambda: is_free(lock))
+    assert keys == [SIGNAL.encode()]
+    assert calls_of(server)["rpush"] == 1
+
+
+def is_free(lock):
+    """Ask on the drop-in's own connection, which first sends what is still queued."""
+    with suppress(redis.ConnectionError):
+        return not lock.locked()
+    return False
+
+
+@pytest.mark.parametrize("rules", ["", "-rpush", f"resetkeys ~{KEY}"])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_release_after_a_close_signals_at_once_if_it_may_and_has_deleted(server, rules, is_lost):
+    server.command("ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all", *rules.split())
+    with redis.from_url(server.url, username="app", password="secret") as client:
+        lock = Lock(client, "res", signal_expire=HOUR)
+        assert lock.acquire()
+        client.close()
+        if is_lost:
+            server.command("DEL", KEY)
+            with pytest.raises(NotAcquired):
+                lock.release()
+        else:
+            lock.release()
+        assert server.keys() == [SIGNAL.encode()] * (not rules and not is_lost)
+
+
+@pytest.mark.parametrize("expire", [None, 100])
+def test_an_interrupted_release_signals(server, monkeypatch, expire):
+    def release_and_interrupt(client, held):
+        Redlock.release(client, held, confirm=False)
+        raise KeyboardInterrupt
+
+    with redis.from_url(server.url) as client:
+        lock = Lock(client, "res", expire, signal_expire=HOUR)
+        assert lock.acquire()
+        monkeypatch.setattr(Fast, "release", release_and_interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            lock.release()
+        assert not lock.locked()
+    assert server.keys() == [SIGNAL.encode()]
+
+
+@pytest.mark.parametrize("expire", [None, 100])
+@pytest.mark.parametrize("breaks", [False, True])
+def test_an_unconfirmed_release_signals_after_its_delete(server, make_proxy, expire, breaks):
+    proxy = make_proxy(server)
+    with redis.from_url(proxy.url, socket_timeout=0.1) as client, Monitor(server) as monitor:
+        lock = Lock(client, "res", expire, signal_expire=HOUR)
+        assert lock.acquire()
+        if breaks:
+            proxy.refusing = True
+            proxy.reset()
+        else:
+            proxy.up.delay_ms = 300
+        with suppress(redis.ConnectionError, redis.TimeoutError):  # only without a ttl
+            lock.release()
+        proxy.heal()
+        eventually(lambda: server.keys() == [SIGNAL.encode()])
+        assert monitor.inner("DEL")[-1][1] == SIGNAL.encode()
