@@ -10,6 +10,7 @@ import redis
 from support.helpers import HOUR, Monitor, calls_of, eventually
 
 from redlock_fast import Redlock
+from redlock_fast.compat._shared.fast_path import main_api
 from redlock_fast.compat._shared.fast_path.fast import Fast
 from redlock_fast.compat.python_redis_lock import Lock, NotAcquired
 
@@ -97,3 +98,15 @@ def test_an_unconfirmed_release_signals_after_its_delete(server, make_proxy, exp
         proxy.heal()
         eventually(lambda: server.keys() == [SIGNAL.encode()])
         assert monitor.inner("DEL")[-1][1] == SIGNAL.encode()
+
+
+def test_a_client_for_one_lock_starts_no_thread(server, make_proxy, monkeypatch):
+    monkeypatch.setattr(main_api, "_FIRST_SIGNAL_NS", 5 * 10**9)  # so that no stall outlasts it
+    proxy = make_proxy(server)
+    proxy.down.delay_ms = 5
+    with redis.from_url(proxy.url) as client:
+        lock = Lock(client, "res", 100, signal_expire=HOUR)
+        assert lock.acquire()
+        lock.release()
+        assert not lock._rf_fast()._driver.maintenance.running
+        assert server.keys() == [SIGNAL.encode()]
