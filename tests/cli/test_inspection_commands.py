@@ -186,6 +186,18 @@ def test_list_escapes_odd_names_and_status_and_release_accept_the_escaped_form(
 # -- list --------------------------------------------------------------------------------------
 
 
+def test_list_shows_a_key_without_a_ttl_only_if_its_name_has_the_word_lock(cli, masters):
+    locks = ["LOCK.a", "app:locks:b", "c-lock", "lock", "lock:d", "my_lock_7"]
+    for key in *locks, "block:1", "blocks", "clock", "locked:2", "lockset", "unlock:3":
+        on_all(masters, "SET", key, TOKEN)
+    on_all(masters, "SET", "lock:settings", "text")
+    on_all(masters, "HSET", "lock:table", "a", "b")
+    on_all(masters, "ZADD", "lock:scores", 1, TOKEN)
+    status, found, errors = cli(masters.urls, "list", "--json")
+    assert (status, errors, found["complete"]) == (0, "", True)
+    assert {lock["name"]: lock["ms"] for lock in found["locks"]} == dict.fromkeys(locks, -1)
+
+
 def test_list_shows_locks_but_neither_other_keys_nor_tokens(cli, masters, make_client):
     data = {"text": "secret", "sha1": TOKEN, "empty": "", "redlock_fast:x": labelled("x")}
     for key, value in data.items():
