@@ -61,6 +61,10 @@ def test_traced_clients_warn_once_and_take_the_fast_path_only_after_opting_in(
     run(scenario, masters[0].url, patches)
 
 
+def test_instrument_gives_bypassed_locks_spans_beside_those_of_the_redis_instrumentation(masters):
+    run("with_spans", masters[0].url, "")
+
+
 def test_traced_cluster_clients_take_the_fast_path_after_opting_in():
     with LocalCluster(3, replicas=0) as cluster:
         run("cluster", cluster.nodes[0].url, ALL)

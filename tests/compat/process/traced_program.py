@@ -158,6 +158,41 @@ def another_reason(stack, url, *names):
     check_switch(pairs, helps=False)
 
 
+def with_spans(stack, url):
+    from opentelemetry.instrumentation.redis import RedisInstrumentor
+    from opentelemetry.sdk.metrics import MeterProvider
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    from redlock_fast.contrib.opentelemetry import instrument
+
+    exporter, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    RedisInstrumentor().instrument(tracer_provider=provider)
+    instrument({"drop-ins": compat}, tracer_provider=provider, meter_provider=MeterProvider())
+    pairs = clients(stack, SINGLE + SEVERAL, lambda library: library.Redis.from_url(url))
+    for compat.bypass_tracers in (False, True):
+        for scene, client in pairs:
+            subject = scene.subject(client)
+            exporter.clear()
+            with provider.get_tracer("test").start_as_current_span("request") as request:
+                assert subject.acquire()
+                scene.call(client.get, "value")
+                subject.release()
+            *spans, _ = exporter.get_finished_spans()
+            names = [span.name for span in spans]
+            if compat.bypass_tracers:
+                assert sorted(names) == ["GET", "acquire", "hold"], (scene.kind, names)
+                assert {span.parent.span_id for span in spans} == {request.context.span_id}
+            else:
+                assert {"SET", "acquire", "hold"}.intersection(names) == {"SET"}, (
+                    scene.kind,
+                    names,
+                )
+    assert compat.stats()["acquired"] == len(pairs)
+
+
 if __name__ == "__main__":
     with ExitStack() as stack:
         globals()[sys.argv[1]](stack, *sys.argv[2:])

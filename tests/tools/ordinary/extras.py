@@ -60,6 +60,12 @@ async def path_of(t):
     expect(t.start().fast, True)
 
 
+@scenario(COMPAT, "stats")
+async def stats(t):
+    with Lock(v.clients(t)[0], t.name, 30):
+        expect(t.start()["acquired"] > 0, True)
+
+
 CLIENT = Made("client", lambda t: t.client)
 CLIENTS = (Made("dict", lambda t: {"main": t.client}),)
 OPENTELEMETRY = module(

@@ -11,8 +11,8 @@ EXEMPT = (
     # These have no state that the library shares.
     r"redlock_fast(\.\w+)?\.(Report|Holder)",
     r"redlock_fast\.compat\.(pottery\.ContextTimer|aioredlock\.Sentinel)",
-    # These only report a drop-in's path. tests/tools/ordinary calls them.
-    r"redlock_fast\.compat\.(path_of|LockPath)",
+    # These only report a drop-in's path, or counts. tests/tools/ordinary calls them.
+    r"redlock_fast\.compat\.(path_of|LockPath|stats)",
     # A program calls these once, as it starts. After that, `contrib` reads `stats()`.
     r"redlock_fast\.(compat\.(install|bypass_tracers)|contrib\..*)",
     r"redlock_fast\.testing\..*",
