@@ -304,7 +304,7 @@ class Client(Driver):
     def close(self):
         """Close the session, and end all calls."""
         self.world.actor = self.name
-        self.session.close()
+        self.session.stop_renewing()
         while self.calls:
             self.cancel(self.calls[0])
         self.call_at(0)

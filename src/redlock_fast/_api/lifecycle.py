@@ -153,7 +153,7 @@ class ClientLifecycle:
         driver = self._make_driver(engine)
         session = Session(engine, self._settings, driver, wall_us)
         if closed:
-            session.mark_closed()
+            session.stop_at_once()
         session.label_suffix = owner_field(self._owner)
         driver.serve(session)
         close_in_child(driver)

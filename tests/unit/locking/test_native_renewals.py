@@ -144,7 +144,7 @@ def test_a_lock_that_was_renewed_only_natively_is_held(contract, reads):
 def test_a_lock_that_was_renewed_natively_is_still_held_after_the_client_has_closed():
     client = Renewed()
     client.native.work(2 * TTL)
-    client.world.session.close()
+    client.world.session.stop_renewing()
     assert client.is_held()
 
 
@@ -211,7 +211,7 @@ def test_only_a_drop_in_lock_that_is_still_renewed_can_outlast_its_deadline(
     client = Renewed(contract=contract, renew=renew, max_hold_ns=FOREVER)
     client.world.masters[0].keys[b"k"] = client.hold.token, FOREVER
     if closes:
-        client.world.session.close()
+        client.world.session.stop_renewing()
     client.world.sleep(2 * TTL * MS)
     client.keeper.work(10)
     assert client.keeper.told == [(client.hold, "expired")]
