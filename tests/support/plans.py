@@ -52,7 +52,7 @@ def acquire(session, request, key):
     """Yield the steps by which real clients acquire a lock. Return its state (`Hold`), or None."""
     hold = session.first_attempt(request, key, key)
     try:
-        is_over = hold is not None and session.judge_first(hold, (yield hold.acquire_round))
+        is_over = hold is not None and session.ends_call(hold, (yield hold.acquire_round))
     except BaseException:
         session.abandon(hold)
         raise

@@ -43,7 +43,7 @@ def acquire_many(
     deadline_ns: cython.longlong = FOREVER
     try:
         while True:
-            tokens = session.values(len(left))
+            tokens = session.labelled_tokens(len(left))
             wanted = [keys[j] for j in left]
             round = new_round(ACQUIRE, engine.n, wanted, tokens, request.ttl_ms, ALL_MASTERS)
             session.prepare(round, request)
@@ -146,7 +146,7 @@ def try_in_order(
     """
     count: cython.int = 0
     kept: cython.int = 0
-    tokens = session.values(len(keys))
+    tokens = session.labelled_tokens(len(keys))
     round = new_round(ACQUIRE, session.engine.n, keys, tokens, request.ttl_ms, ALL_MASTERS)
     session.prepare(round, request)
     holds = [new_hold(request, names[key], round, item) for item, key in enumerate(keys)]

@@ -15,7 +15,7 @@ def acquire_as_drop_in(client, random):
     A client that replaces a crashed one starts without these settings. It still has them for every
     lock, because this is the scenario's only action that acquires.
     """
-    client.session.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    client.session.settings.contract = Contract(shares_keys=True, renews_past_deadline=True)
     request = program.draw_request(client.world, random, fair=False, max_hold_ns=FOREVER)
     if lock := (yield from program.acquire(client, request, b"a")):
         client.locks.append(lock)

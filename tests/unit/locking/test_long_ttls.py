@@ -87,7 +87,7 @@ def test_more_than_twenty_thousand_long_locks_are_renewed_less_often():
 
 def test_a_drop_in_renews_after_a_third_of_any_ttl():
     world = World(1)
-    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    world.settings.contract = Contract(shares_keys=True, renews_past_deadline=True)
     world.session = Session(world.engine, world.settings, world.session.driver, lambda: 1)
     keeper = MaintenanceThread(world)
     keeper.add(world.acquire(ttl_ms=TTL_MS))

@@ -16,7 +16,7 @@ from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast._protocol.wire.commands import ACQUIRE, EXTEND
 
 TTL = 1000
-DROP_IN = Contract(shares_keys=True, servers_decide=True)
+DROP_IN = Contract(shares_keys=True, renews_past_deadline=True)
 
 
 class Renewed:

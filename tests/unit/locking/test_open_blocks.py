@@ -50,7 +50,7 @@ def test_only_the_last_block_releases_and_then_nothing_is_left_to_reenter(depth,
         assert is_nested(session, hold) == (left > 1)
         assert entry.leave() == (left == 1)
     assert to_reenter(session, "me", None, b"k") is None
-    assert not session.open_blocks
+    assert not session.block_owners
 
 
 def test_a_child_finds_the_open_blocks_of_its_own_client_and_key_beyond_ended_ones():

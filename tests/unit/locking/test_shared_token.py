@@ -14,7 +14,7 @@ OURS, RIVAL = b"chosen", b"rival"
 def overtaken(values):
     """Return a world and a plan whose SET has found these keys, which its query did not find."""
     world = World(len(values))
-    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    world.settings.contract = Contract(shares_keys=True, renews_past_deadline=True)
     steps = acquire_as(world.session, Request(60_000, 0), b"k", b"k", OURS)
     world.run_round(next(steps))
     world.settle()  # the plan waits for the slower replies here
@@ -51,7 +51,7 @@ def test_a_refused_set_deletes_only_its_own_keys_and_none_of_a_quorum(found, is_
 
 def test_a_split_vote_does_not_wait_for_a_hung_master():
     world = World(3)
-    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    world.settings.contract = Contract(shares_keys=True, renews_past_deadline=True)
     world.plant(0)
     world.masters[2].delay_ns = 60_000 * MS
     began = world.now

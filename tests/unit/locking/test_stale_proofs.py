@@ -26,7 +26,7 @@ def test_of_two_grants_whose_rounds_overlap_neither_ends_the_other():
 
 def test_a_drop_ins_lock_outlasts_a_new_grant_and_a_query():
     world = World(1)
-    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    world.settings.contract = Contract(shares_keys=True, renews_past_deadline=True)
     lock = world.acquire()
     world.masters[0].keys.clear()
     assert not world.run(is_locked(world.session, b"k", b"k"))

@@ -25,7 +25,7 @@ cdef class KeyRepair:
 
 @cython.final
 cdef class Expiry:
-    cdef readonly int64_t ttl_ms, drift_ns, limit_ns, next_limit_ns, stale_ms, due_ns
+    cdef readonly int64_t ttl_ms, drift_ns, limit_ns, next_limit_ns, shortest_old_ttl_ms, due_ns
     cdef readonly bint sent, had_handle, unanswered, renewed, tracked, lapsed
     cdef readonly str cause
     cdef readonly list turns
