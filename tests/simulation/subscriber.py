@@ -31,8 +31,8 @@ class Subscriber:
                 self.update(server, channel)
         return self.confirmed[channel]
 
-    def ignore(self, channel, linger):
-        if self.listeners.pop(channel, None) and not linger:
+    def ignore(self, channel, keep_subscribed):
+        if self.listeners.pop(channel, None) and not keep_subscribed:
             del self.confirmed[channel]
             for server in self.world.servers:
                 self.update(server, channel)

@@ -15,7 +15,7 @@ class Deaf:
     def listen(self, channel, key, listener):
         return 0
 
-    def ignore(self, channel, linger):
+    def ignore(self, channel, keep_subscribed):
         pass
 
     def pipelined(self, action):

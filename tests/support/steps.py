@@ -30,7 +30,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.fixture(autouse=True)
 def _stop_step_writer(_nothing_is_left: None) -> Iterator[None]:
-    """Do not let the log's thread linger into the next test."""
+    """Do not let the log's thread stay until the next test."""
     yield
     while step_writer._thread.running:  # each call waits for only a second
         step_writer.finish()

@@ -6,7 +6,7 @@ import threading
 import pytest
 from support.helpers import HOUR, eventually
 
-from redlock_fast._locking.waiting.wait_queue import TURN_NS
+from redlock_fast._locking.waiting.wait_queue import LOCAL_SHARE_NS
 from redlock_fast._platform.clock import now_ns
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
@@ -23,7 +23,7 @@ def is_handed_over(client, master, while_held):
     eventually(lambda: client.stats()["waiting"])
     while_held()
     lock.release()
-    is_in_turn = now_ns() - began_ns < TURN_NS
+    is_in_turn = now_ns() - began_ns < LOCAL_SHARE_NS
     waiter.join()
     is_same = master.command("GET", "res") == value
     assert got[0].release()
