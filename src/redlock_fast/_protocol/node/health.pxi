@@ -19,7 +19,7 @@ cdef inline bint _has_idled(Connection connection, int64_t now) noexcept:
 cdef class Health:
     """Tracks a server's failures and backoff. Logs each outage once, and its recovery once."""
 
-    def __cinit__(self, Locator locator, Shared shared):
+    def __cinit__(self, Locator locator, NodeContext shared):
         self.locator = locator
         self.shared = shared
         self.outcome = "connecting"
