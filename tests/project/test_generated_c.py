@@ -22,9 +22,9 @@ ROOT = Path(__file__).resolve().parents[2]
 # The functions in which a replaceable field may be a receiver.
 EXCEPTIONS = {
     # It is set once, by `_set_up`, right after `__new__`.
-    "BaseContext._client": {
-        "BaseContext._entered",
-        "Block.begin",
+    "BlockState._client": {
+        "BlockState._entered",
+        "KindOfBlock.begin",
         "Group.entered",
     },
     # These functions hold the client's lock, and so does all code that replaces the fields.
