@@ -29,7 +29,9 @@ pytestmark = pytest.mark.parametrize(("make", "key"), KINDS.values(), ids=KINDS)
 def has_no_state(client):
     session = client._session
     queues = session.queues
-    return not (session.block_owners or queues.holds or queues.queues or queues.servers.watches)
+    return not (
+        session.block_owners or session.index.holds or queues.queues or queues.servers.watches
+    )
 
 
 def test_each_kind_excludes_a_plain_lock_and_is_notified_of_its_release(api, masters, make, key):

@@ -159,7 +159,7 @@ class PermitWaiter(Waiter):
         key = next(self.candidates(), None)
         # Try a permit that a local caller is still acquiring, to tell an outage from contention.
         if key is None:
-            holds = map(self.session.queues.holds.get, self.permit_keys())
+            holds = map(self.session.index.holds.get, self.permit_keys())
             key = next((hold.key for hold in holds if hold and hold.state is not HELD), None)
         split: set[bytes] = set()  # permits that appear free, but whose vote was split
         for _ in range(_MAX_RACES):
