@@ -18,7 +18,7 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
 from redlock_fast._platform.threads import let_others_run
 from redlock_fast._protocol.round.round import Round, new_round
-from redlock_fast._protocol.round.rules import FOREVER, NO, NO_QUORUM
+from redlock_fast._protocol.round.rules import FOREVER, NO, NO_QUORUM, NO_TTL
 from redlock_fast._protocol.wire.commands import ACQUIRE
 
 
@@ -210,7 +210,7 @@ def release_many(
             lasts_ms = max(lasts_ms, hold.longest_ms())
     if not held:
         return [False] * len(holds)
-    round = new_round(command, session.engine.n, keys, tokens, -1, asked)
+    round = new_round(command, session.engine.n, keys, tokens, NO_TTL, asked)
     round.lasts_ms = lasts_ms
     # Atomic: all locks are still held, and end together.
     for hold in held:

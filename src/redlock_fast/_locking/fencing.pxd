@@ -7,7 +7,7 @@ from redlock_fast._protocol.engine.engine cimport Engine
 from redlock_fast._protocol.round.round cimport Round, new_round, single_round
 from redlock_fast._protocol.round.rules cimport quorum
 
-cdef int64_t FOREVER
+cdef int64_t FOREVER, NO_TTL
 
 
 @cython.final

@@ -22,7 +22,7 @@ from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import ALL_MASTERS, Driver, Plan
 from redlock_fast._protocol.engine.engine import Engine
 from redlock_fast._protocol.round.round import Round, new_round, single_round
-from redlock_fast._protocol.round.rules import FOREVER, YES, quorum
+from redlock_fast._protocol.round.rules import FOREVER, NO_TTL, YES, quorum
 from redlock_fast._protocol.scripts import COUNT_KEY
 from redlock_fast._protocol.wire.commands import COUNTER, RAISE, SEED
 
@@ -118,7 +118,7 @@ class Fencing:
 
     def restore(self, until_ns: int) -> Plan[bool]:
         """Restore lost counters in the background. Returns whether a quorum could be read."""
-        round = single_round(COUNTER, self.engine.n, COUNT_KEY, b"", -1, ALL_MASTERS)
+        round = single_round(COUNTER, self.engine.n, COUNT_KEY, b"", NO_TTL, ALL_MASTERS)
         round.give_up_by(until_ns)
         yield round
         if round.verdict(0) == YES:
