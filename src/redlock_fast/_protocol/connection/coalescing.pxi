@@ -58,7 +58,7 @@ cdef int coalesce(
             count -= taken
             joins = False
     except MemoryError:
-        connection.end("closed", "no memory for a command")     # `out` has a partial command
+        connection.end(CLOSED, "no memory for a command")     # `out` has a partial command
         raise
     return 0
 

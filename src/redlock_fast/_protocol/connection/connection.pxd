@@ -14,6 +14,9 @@ from redlock_fast._protocol.timeouts cimport Timeouts
 from redlock_fast._protocol.connection.tls_stream cimport TlsStream
 from redlock_fast._protocol.wire.wire cimport Buf, Replies, Reply
 
+# Imported outcomes, which outlive the module's globals at exit.
+cdef str CLOSED, CONNECTION_BUSY, PROTO, READONLY, REFUSED, TIMEOUT
+
 cdef enum State:        # `FOLLOWS` in connection.pyx lists the allowed transitions
     ENDED = 0           # the reactor must close the socket
     CONNECTING = 1      # looking up the address, or connecting the socket

@@ -5,6 +5,9 @@ from libc.stdint cimport int64_t
 from redlock_fast._protocol.connection.dial cimport Dial
 from redlock_fast._protocol.wire.wire cimport Buf, Replies, Reply
 
+# Imported outcomes, which outlive the module's globals at exit.
+cdef str CONFIG, PROTO, READONLY
+
 cdef enum StepId:   # the keys of `STEPS`
     AUTH
     PING

@@ -6,7 +6,7 @@ from redlock_fast._protocol.connection.dial import Dial
 
 FIELDS: frozenset[bytes]
 TEMPORARY_ERRORS: frozenset[str]
-CONFIG: frozenset[str]
+CONFIG_ERRORS: frozenset[str]
 
 class Step(NamedTuple):
     name: str

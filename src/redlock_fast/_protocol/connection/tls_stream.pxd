@@ -4,6 +4,9 @@ from redlock_fast._platform.openssl cimport SSL
 from redlock_fast._platform.threads cimport ClientLock
 from redlock_fast._protocol.wire.wire cimport Buf
 
+# Imported outcomes, which outlive the module's globals at exit.
+cdef str CLOSED, CONFIG, PROTO
+
 cdef tuple describe_native_failure(int failure, unsigned long code)
 
 cdef class TlsStream:

@@ -13,6 +13,7 @@ from redlock_fast._platform cimport openssl
 from redlock_fast._protocol.wire.wire cimport buf_free, buf_put
 
 from redlock_fast._config.values import is_true
+from redlock_fast._protocol.outcomes import CLOSED, CONFIG, PROTO
 
 cdef enum:
     READ_SIZE = 4096        # the most bytes per `SSLObject.read`
@@ -47,7 +48,7 @@ cpdef tuple describe_failure(error):
         code = getattr(error, "verify_code", 0)
         why = str(getattr(error, "verify_message", error)) + _REMEDIES.get(code, "")
         reason = "wrong name" if code in _WRONG_NAME else "certificate"
-        return "CONFIG", f"the server's certificate was refused: {why}", reason
+        return CONFIG, f"the server's certificate was refused: {why}", reason
     # OpenSSL 3.5 says this of any bad record. An older `ssl` has no name for it, or a wrong one.
     if "record layer failure" in str(error):
         return "PROTO", "TLS failed: record layer failure; does the port speak TLS?", "TLS"
@@ -58,16 +59,16 @@ cdef tuple describe_native_failure(int failure, unsigned long code):
     """The (outcome, cause, reason) of an `openssl.Failure`, with OpenSSL's error code."""
     if failure == openssl.FAILED:
         return _describe_named(openssl.reason_of(code), None)
-    return "closed", _CLOSE_CAUSES[failure], None
+    return CLOSED, _CLOSE_CAUSES[failure], None
 
 
 cdef tuple _describe_named(str name, other_text):
     if "alert" in name:
         reason = _ALERTS.get(name.partition("alert ")[2], "TLS")
-        return "CONFIG", f"the server ended TLS: {name}", reason
+        return CONFIG, f"the server ended TLS: {name}", reason
     if name == "wrong version number":
-        return "PROTO", "TLS failed: the answer is no TLS record; does the port speak TLS?", "TLS"
-    return "PROTO", f"TLS failed: {name or other_text or 'no reason given'}", "TLS"
+        return PROTO, "TLS failed: the answer is no TLS record; does the port speak TLS?", "TLS"
+    return PROTO, f"TLS failed: {name or other_text or 'no reason given'}", "TLS"
 
 
 def fallback_reason(options):
@@ -163,7 +164,7 @@ cdef class TlsStream:
                 data = self.tls.read(READ_SIZE)
                 size = len(data)
                 if size == 0:
-                    self.trouble = ("closed", "connection closed by the server", None)
+                    self.trouble = (CLOSED, "connection closed by the server", None)
                     break
                 if buf_put(&self.plain, data, size) != 0:
                     raise MemoryError("no memory for replies")

@@ -15,5 +15,5 @@ cdef str _end_text(Round round, Topology topology, int64_t now):
         parts.append(f"sent after {(round.started_at - began_ns) / 1e6:.1f} ms")
     for master, (outcome, cause, ms) in zip(topology.masters, round.outcomes()):
         took = "" if ms is None else f" in {ms:.1f} ms"
-        parts.append(f"{master.address} {outcome or 'unanswered'}{took}{cause and f' ({cause})'}")
+        parts.append(f"{master.address} {outcome or UNANSWERED}{took}{cause and f' ({cause})'}")
     return f"{round.subject()} ends: {'; '.join(parts)}"

@@ -22,7 +22,7 @@ cdef class Health:
     def __cinit__(self, Locator locator, NodeContext shared):
         self.locator = locator
         self.shared = shared
-        self.outcome = "connecting"
+        self.outcome = STILL_CONNECTING
         self.cause = ""
 
     cdef int note(self, str outcome, str cause, str reason=None) except -1:
@@ -92,11 +92,11 @@ cdef class Health:
         if self.refusal is not None and outcome in _UNREACHABLE:    # log this new failure too
             self.refusal = None
             self.reported = False
-        if not self.reported and not (outcome == "QUARANTINED" and self.locator.options.enrolling):
+        if not self.reported and not (outcome == QUARANTINED and self.locator.options.enrolling):
             self.reported = True
             self.shared.events.append((self.locator.options.address, outcome, cause, reason))
         return 0
 
     cdef bint is_misconfigured(self) noexcept:
         """Is the server unusable until the configuration is changed?"""
-        return self.failures > 0 and self.outcome == "CONFIG"
+        return self.failures > 0 and self.outcome == CONFIG

@@ -41,14 +41,14 @@ cdef class Reporter:
         cdef str cause = self.health.cause or "the connection is not ready yet"
         if connection is not None and connection.state == READY:
             if connection.suspect:
-                return self.explain_silence(round, "suspect", "silent although replies are due")
+                return self.explain_silence(round, SUSPECT, "silent although replies are due")
             if now >= connection.view.until_ns:
-                outcome = "unresolved"
+                outcome = UNRESOLVED
                 cause, reason = connection.view.trouble or ("its address is being looked up", None)
             elif now >= self.health.retry_ns:
-                outcome, cause, reason = "busy", "too many commands are in flight", None
+                outcome, cause, reason = CONNECTION_BUSY, "too many commands are in flight", None
         elif connection is not None and not self.health.failures:   # else report the last failure
-            outcome, reason = "connecting", None
+            outcome, reason = STILL_CONNECTING, None
             by_wait = round.why and round.timer.wait_ns > 0 and round.ending != SILENT_QUORUM
             hint = self.timeout_hint(connection)
             if by_wait and connection.timeouts.patience_ns:
@@ -65,7 +65,7 @@ cdef class Reporter:
 
     cdef str scheme_hint(self, Connection connection):
         """Return advice on redis:// or rediss://, unless the server has ever replied."""
-        cdef bint in_tls = connection.options.tls is not None and connection.outcome == "closed"
+        cdef bint in_tls = connection.options.tls is not None and connection.outcome == CLOSED
         causes = _CLOSED_BEFORE_TLS if in_tls and connection.scheme_hint() else ""
         return causes if self.counts.replies else causes + connection.scheme_hint()
 

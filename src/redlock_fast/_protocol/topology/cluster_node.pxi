@@ -72,7 +72,7 @@ cdef class ClusterNode(Node):
         """Use a connection only if it leads to this Cluster: addresses of dead nodes are reused."""
         if is_same_cluster(connection.handshake.members, self.members, True):
             return Node.accept(self, connection, now)
-        return connection.end("unresolved", "the server at this address is not in the Cluster")
+        return connection.end(UNRESOLVED, "the server at this address is not in the Cluster")
 
     cdef int handle_replies(self, Connection connection, int64_t now) except -1:
         cdef bint had_strays = self.has_strays()
