@@ -1,5 +1,6 @@
-# Compiled by Cython, with the C types of group.pxd.
 """The locks of a `lock_all()` block. Compiled, so that no signal handler can skip the release."""
+
+# Compiled by Cython, with the C types of group.pxd.
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-# Compiled by Cython, with the C types of lifecycle.pxd.
 """Holds a client's settings and its `Session`, which is replaced after a fork or on reopening."""
+
+# Compiled by Cython, with the C types of lifecycle.pxd.
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-# Compiled by Cython, with the C types of batch.pxd and of the annotations.
 # cython: annotation_typing=True
 """Plans that acquire or release many locks in one round."""
+
+# Compiled by Cython, with the C types of batch.pxd and of the annotations.
 
 from __future__ import annotations
 

@@ -1,4 +1,3 @@
-# Compiled by Cython, with the C types of fencing.pxd and of the annotations.
 # cython: annotation_typing=True
 """Fencing tokens, which let a database refuse writes from an earlier holder (rule 17).
 
@@ -11,6 +10,8 @@ a master loses its counter again while a restoration is delayed.
 
 A lost counter is restored from the largest value of a quorum of other masters.
 """
+
+# Compiled by Cython, with the C types of fencing.pxd and of the annotations.
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-# Compiled by Cython, with the C types of hold.pxd.
 """The client-side state of one lock. Only its `Session` changes its `State`."""
+
+# Compiled by Cython, with the C types of hold.pxd.
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-# Compiled by Cython, with the C types of hold_index.pxd.
 """The table of a client's locks by their key. Only this module changes it.
 
 Local callers look there for a lock to wait behind, and any reply about a key for the locks whose
 loss it shows.
 """
+
+# Compiled by Cython, with the C types of hold_index.pxd.
 
 from __future__ import annotations
 

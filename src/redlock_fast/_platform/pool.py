@@ -1,10 +1,11 @@
-# Compiled by Cython, with the C types of pool.pxd.
 """Pools of daemon threads for slow jobs: lookups and user callbacks.
 
 A thread exits as soon as it has no work, and never delays the process's exit.
 
 The module is compiled so that no signal handler or other thread can interrupt `submit`.
 """
+
+# Compiled by Cython, with the C types of pool.pxd.
 
 from __future__ import annotations
 

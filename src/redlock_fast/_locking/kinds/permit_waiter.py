@@ -1,6 +1,7 @@
-# Compiled by Cython, with the C types of permit_waiter.pxd and of the annotations.
 # cython: annotation_typing=True
 """The waiter of a semaphore, which watches several keys and needs any one of them."""
+
+# Compiled by Cython, with the C types of permit_waiter.pxd and of the annotations.
 
 from __future__ import annotations
 

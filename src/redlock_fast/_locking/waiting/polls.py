@@ -1,5 +1,6 @@
-# Compiled by Cython, with the C types of polls.pxd.
 """When waiters poll. Polls find locks that expire, or that other libraries release."""
+
+# Compiled by Cython, with the C types of polls.pxd.
 
 from __future__ import annotations
 

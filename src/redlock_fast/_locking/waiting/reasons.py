@@ -1,6 +1,7 @@
-# Compiled by Cython, with the C types of reasons.pxd and of the annotations.
 # cython: annotation_typing=True
 """Says why a waiter has its state, for the log of steps. No function here changes anything."""
+
+# Compiled by Cython, with the C types of reasons.pxd and of the annotations.
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-# Compiled by Cython, with the C types of states.pxd.
 """The states of a waiter, and the choice of the next one. No function here changes anything."""
+
+# Compiled by Cython, with the C types of states.pxd.
 
 from __future__ import annotations
 
