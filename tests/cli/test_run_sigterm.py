@@ -5,6 +5,7 @@ import signal
 import sys
 import time
 
+import psutil
 import pytest
 from support.command_line import environment, line_of, runs, start
 from support.helpers import are_clean, eventually
@@ -66,6 +67,23 @@ def test_the_job_gets_sigterm_once_and_keeps_the_lock(terminated, masters, scrip
     assert not are_clean(masters)
     os.kill(pid, signal.SIGUSR1)
     assert process.communicate(timeout=30) == ("", "cleaned\n")
+    assert are_clean(masters)
+
+
+@pytest.mark.timing
+def test_the_job_may_clean_up_if_its_shell_dies_of_sigterm_before_that_is_relayed(start, masters):
+    """That happens if the whole process group gets the signal."""
+    job = sys.executable, "-S", "-c", JOB
+    process = start("run", "job", "--", "sh", "-c", SCRIPTS["a shell"], "sh", *job)
+    pid = int(line_of(process))
+    shell = psutil.Process(pid).parent()
+    shell.terminate()
+    eventually(lambda: not shell.is_running())
+    process.terminate()
+    time.sleep(4)  # other leftovers get SIGKILL within 3 s
+    assert not are_clean(masters)
+    os.kill(pid, signal.SIGUSR1)
+    assert process.communicate(timeout=30)[1] == "cleaned\n"
     assert are_clean(masters)
 
 
