@@ -18,6 +18,7 @@ from support.world import (
     begin_dial,
     commands,
     forms,
+    info,
     many,
     opened,
     ready_engine,
@@ -48,12 +49,12 @@ NOPERM = b"-NOPERM this user has no permissions to run this command\r\n"
 LOADED = b"$40\r\n%s\r\n" % (b"a" * 40)
 
 
-def engine_without(forbidden):
+def engine_without(forbidden, identity=NO_INFO):
     """An engine whose only master has refused the command `forbidden` in the handshake."""
     (options,) = parse_masters(["redis://127.0.0.1:7001"])
     options = dataclasses.replace(options, checks_scripting=True)
     engine = Engine([options], Timeouts.fixed(50, 1000), float)
-    replies = {b"INFO": NO_INFO, b"SCRIPT": b"-ERR Error compiling script\r\n", forbidden: NOPERM}
+    replies = {b"INFO": identity, b"SCRIPT": b"-ERR Error compiling script\r\n", forbidden: NOPERM}
     begin_dial(engine, 0, T0)
     opened(engine, 0, T0)
     while found := commands(take(engine, 0)):
@@ -138,15 +139,16 @@ def test_locks_are_acquired_and_extended_without_a_forbidden_command(forbidden, 
 
 
 @pytest.mark.parametrize(
-    ("forbidden", "expected"),
+    ("forbidden", "is_standalone", "expected"),
     [
-        (None, ["extend!", "extend"]),
-        (b"EVALSHA", ["extend!", "extend!"]),
-        (b"EVAL", ["load extend", "extend", "extend"]),
+        (None, True, ["extend!", "extend"]),
+        (None, False, ["extend!", "extend!"]),  # a proxy may pass them to different servers
+        (b"EVALSHA", False, ["extend!", "extend!"]),
+        (b"EVAL", False, ["load extend", "extend", "extend"]),
     ],
 )
-def test_each_pass_of_the_native_renewer_sends_its_script_again(forbidden, expected):
-    engine = engine_without(forbidden)
+def test_each_pass_of_the_native_renewer_sends_its_script_again(forbidden, is_standalone, expected):
+    engine = engine_without(forbidden, info("run") if is_standalone else NO_INFO)
     renewer, handles = leases(engine, b"a", b"b")
     for now in T0, T0 + 300 * MS:
         renewer.renew_due(now)
