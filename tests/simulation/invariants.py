@@ -92,10 +92,10 @@ def check_client_at_rest(world, client):
         world.fail(f"{client.name} waits for a lock that is free")
     if client.engine.has_deletes():
         world.fail(f"{client.name} still has deletions to send")
-    for name in ("waiting", "holds", "queues", "callers", "reviews"):
+    for name in ("waiting", "queues", "callers", "reviews"):
         if getattr(client.session.queues, name):
             world.fail(f"{client.name} keeps waiting state: {name}")
-    if client.session.index.others:
+    if client.session.index.holds or client.session.index.others:
         world.fail(f"{client.name} still lists a lock")
     if client.subscriber.listeners or client.session.queues.servers.watches:
         world.fail(f"{client.name} still listens to a channel")
