@@ -252,7 +252,7 @@ def test_a_usage_error_shows_the_subcommands_usage_and_no_argument_value(
     assert "hunter2" not in errors
 
 
-@pytest.mark.sampled
+@pytest.mark.extra
 @pytest.mark.parametrize(
     "url",
     [

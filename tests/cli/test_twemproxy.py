@@ -95,6 +95,7 @@ def test_bench_gets_its_locks(cli, url):
     assert (status, figures["pairs"], figures["failed"]) == (0, 20, 0)
 
 
+@pytest.mark.extra
 @pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
 def test_run_runs_its_command(call, url):
     assert call("run", "job", "--", "echo", "ran", REDLOCK_MASTERS=url)[:2] == (0, "ran\n")

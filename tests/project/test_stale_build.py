@@ -96,6 +96,7 @@ def test_the_makefile_and_the_stale_check_watch_the_same_sources():
     assert {ROOT / name for name in names} == set(compiled_sources(ROOT / "src/redlock_fast"))
 
 
+@pytest.mark.extra
 def test_a_stale_build_stops_pytest_before_conftest_is_imported(root, package):
     write(package / "engine.pyx", EDITED)
     (root / "tests/support").mkdir(parents=True)

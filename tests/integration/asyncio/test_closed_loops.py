@@ -51,6 +51,8 @@ def test_a_lock_without_a_block_stays_renewed_between_loops(masters):
     asyncio.run(client.aclose())
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_the_names_that_a_waiting_group_has_taken_expire_with_its_loop(masters):
     client, tasks = Redlock(masters[0].url), []
     occupy([masters[0]], "b")

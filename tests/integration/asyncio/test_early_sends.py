@@ -145,6 +145,8 @@ def test_ctrl_c_in_the_iteration_of_a_send_leaves_no_key(server, front, kind):
     eventually(lambda: are_clean(server))
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @pytest.mark.sampled
 @pytest.mark.parametrize("kind", LOOPS)
 @pytest.mark.parametrize("ending", ["next loop", "closed coroutines"])

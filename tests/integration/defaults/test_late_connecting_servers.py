@@ -33,6 +33,8 @@ def urls(masters, late, certs):
     return [*masters.urls[:2], certs.url(late.port)]
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_a_late_server_gets_each_key_for_the_remaining_time(api, masters, late, urls):
     client = api.client(urls, connect=False)
     locks = api.call(client.acquire_many, [f"job:{i}" for i in range(300)], HOUR)

@@ -26,6 +26,8 @@ def drop_packets(proxy, way):
     way.change = lambda data: data if proxy.accepted > old else b""
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @pytest.mark.parametrize("way", ["up", "down"])
 def test_one_attempt_survives_a_connection_that_drops_packets(api, master, make_proxy, way):
     proxy = make_proxy(master)
@@ -77,6 +79,8 @@ def test_one_attempt_survives_a_lost_tls_handshake(api, master, make_tls_front, 
     assert api.call(client.acquire, "job", HOUR, wait=0)
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @pytest.mark.parametrize("connected", [True, pytest.param(False, marks=pytest.mark.extra)])
 def test_a_paused_tls_server_is_sent_only_one_full_handshake(
     api, master, make_tls_front, make_proxy, certs, connected
@@ -163,6 +167,8 @@ def test_one_attempt_survives_an_idle_connection_that_a_firewall_resets(api, mas
     assert api.call(client.acquire, "job", HOUR, wait=0)
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @pytest.mark.parametrize(
     "verb",
     ["extend", *(pytest.param(each, marks=pytest.mark.extra) for each in ("acquire", "detach"))],

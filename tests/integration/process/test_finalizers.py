@@ -94,6 +94,8 @@ for _ in range(5):
 """
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_a_pool_that_a_finalizer_has_used_leaves_no_native_client_to_later_pools(masters):
     """Native clients are cached by the `id` of their pool, which a later pool may get too.
 
@@ -121,6 +123,8 @@ service = Service()
 """
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_a_finalizer_at_exit_can_query_and_release_a_drop_ins_lock(masters):
     command = [sys.executable, "-c", LOCK_AT_EXIT, masters[0].url]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

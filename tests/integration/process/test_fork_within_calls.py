@@ -110,6 +110,8 @@ def forks(api, masters):
     assert list(filter(None, forks.reports)) == []
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_a_child_does_not_delete_the_keys_of_a_group_that_waits(api, masters, forks):
     client, rival = api.client(masters), api.client(masters)
     blocker = api.call(rival.acquire, "b", HOUR)
@@ -131,6 +133,8 @@ def test_a_child_does_not_change_the_token_of_a_lock_that_is_detached(api, maste
     all_have(masters, "res", forks.call(lock.detach))
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_a_child_does_not_adopt_or_release_by_token(api, masters, forks):
     client = api.client(masters)
     token = api.call(api.call(client.acquire, "res", HOUR).detach)
@@ -139,6 +143,8 @@ def test_a_child_does_not_adopt_or_release_by_token(api, masters, forks):
     assert forks.call(client.release_token, "res", token)
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     "make",

@@ -230,6 +230,8 @@ def test_what_the_client_is_given_under_gevent_is_finalized(check, kind):
     check(NATIVE[kind], first="from gevent import monkey; monkey.patch_all()")
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", DROP_INS)
 def test_what_a_drop_in_is_given_is_finalized(check, name):

@@ -20,6 +20,8 @@ def handler_of(function):
     return handler
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @pytest.mark.sampled
 @pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
 @pytest.mark.parametrize("hook", ["handlers", "filters"])

@@ -40,6 +40,8 @@ def client(cluster, make_client):
     return make_client([cluster])
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @both_facades
 def test_each_name_goes_straight_to_its_primary(cluster, client):
     for name in [*NAMES, "{a}b", "a{}b{c}", "{{a}}", "}a{", "a{b}{c}", "größe"]:

@@ -183,6 +183,8 @@ def test_sentinels_that_disagree_or_reply_badly_form_no_majority(group, second):
         find_primary(group("sentinel", sentinel(1, 1), second, CLOSE), FOREVER(), majority=True)
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_slots_come_from_the_first_node_that_has_any(group):
     rows = [[5, 9, [None, 2]], [0, 4, ["", 1], ["replica", 7]], [10, 11, ["?", 3]]]
     options = group("cluster", SILENCE, CLOSE, resp([]), resp(rows))

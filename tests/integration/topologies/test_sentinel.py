@@ -69,6 +69,8 @@ def test_locks_work_with_tls_sentinels_and_a_plain_tcp_primary(
     pair(make_client([f"{url}&ssl=false&sentinel_ssl=true&ssl_ca_certs={certs.ca}"]))
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_one_sentinel_is_enough_without_quarantine(servers, make_client, make_local_masters):
     others = make_local_masters(2)
     others.pause(0)

@@ -121,6 +121,8 @@ def test_retries_of_a_split_vote_stop_when_no_server_grants(api, masters, zones)
         assert commands_of(monitor) == (2, 1)
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_acquire_returns_none_if_the_query_for_the_holder_fails(api, masters, zones):
     occupy([masters[0], masters[1]], "job")
     for proxy in zones:

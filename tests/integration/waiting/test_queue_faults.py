@@ -74,6 +74,8 @@ def test_a_wait_ends_within_one_master_timeout_of_its_limit(make_local_masters, 
     assert watch.ms < 800 + 1500 + SLACK_MS
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_a_waiter_stops_subscribing_where_a_proxy_closes_the_connection(api, make_fake):
     def twemproxy(command, talk):
         return CLOSE if command[0] == b"SUBSCRIBE" else PASS

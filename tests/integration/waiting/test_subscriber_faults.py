@@ -21,6 +21,8 @@ def is_queued(master):
     return bool(queue_entries(master.command("GET", "a:redlock-queue")))
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 def test_a_waiter_leaves_the_queue_while_it_cannot_subscribe(api, master, make_proxy):
     proxy = make_proxy(master)
     client = api.client([proxy])

@@ -161,6 +161,8 @@ def test_waiters_outlast_late_replies_and_a_long_local_hold(api, make_local_mast
         block.leave()
 
 
+@pytest.mark.extra
+@pytest.mark.versions
 @pytest.mark.parametrize("fair", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_signal_handler_does_not_queue_behind_its_own_thread(make_client, masters, fair):
     client, got = make_client(masters, retry_delay=20), []

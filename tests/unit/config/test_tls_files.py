@@ -148,6 +148,7 @@ def test_concurrent_connections_build_one_context(files, certs):
     assert certs.ca_der not in authorities(context)
 
 
+@pytest.mark.extra
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_child_forked_while_a_context_is_being_built_can_build_its_own(files, monkeypatch):
     entered, finish = threading.Event(), threading.Event()
