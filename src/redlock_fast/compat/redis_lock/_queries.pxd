@@ -1,0 +1,1 @@
+from redlock_fast.compat.redis_lock._state cimport held_of, key_of
