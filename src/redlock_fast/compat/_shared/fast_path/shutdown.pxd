@@ -1,4 +1,5 @@
-from redlock_fast.compat._shared.fast_path.main_api cimport session_of
+# C functions and a C variable, because finalizers call them after the interpreter has cleared the
+# module's globals.
+from redlock_fast.compat._shared.fast_path.main_api cimport disconnect, is_set_up
 
-# A C variable, because finalizers call it after the interpreter has cleared the module's globals.
 cdef object is_finalizing
