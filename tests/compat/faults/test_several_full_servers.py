@@ -187,7 +187,9 @@ def test_servers_that_close_new_connections_count_as_full(
     for proxy in proxies:
         proxy.refusing = False
     if subject is not first:  # the fast client repeats a token's delete, and stays open for that
-        eventually(lambda: not main_api.unsent_deletes(subject.lock._rf_route()))
+        fast = subject.lock._rf_route()
+        eventually(lambda: not main_api.unsent_deletes(fast))
+        main_api.await_deletes(fast)
 
 
 @only(Pottery, Glasslion)
