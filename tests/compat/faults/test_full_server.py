@@ -7,7 +7,7 @@ import pytest
 import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
-from support.dropins import SINGLE, PythonRedisLock, RedisPy, scene_of
+from support.dropins import SINGLE, PythonRedisLock, RedisPy, RedisPyAsyncio, scene_of
 from support.fakes import RESET
 from support.helpers import HOUR, SLACK_MS, Stopwatch, eventually
 
@@ -146,3 +146,21 @@ def test_a_release_whose_connection_breaks_uses_the_programs(scene, server, make
     proxy.up.change = break_connection
     subject.release()
     assert not server.command("EXISTS", subject.key)
+
+
+@only(RedisPy, RedisPyAsyncio)
+@pytest.mark.parametrize("is_same_object", [False, True])
+def test_an_earlier_delete_does_not_end_a_lock_whose_token_is_used_again(
+    scene, server, is_same_object
+):
+    client = scene.client(server)
+    first, second = (scene.subject(client, seconds=None) for _ in range(2))
+    assert first.acquire()
+    token, again = first.lock.local.token, first if is_same_object else second
+    time.sleep(0.11)  # a younger lock is released without a look at the connection
+    with full(scene, client):
+        first.release()
+        assert scene.call(again.lock.acquire, token=token)
+    # The drop-in's new connection sends what is still pending before this query.
+    eventually(lambda: again.locked() and len(server.command("CLIENT", "LIST").splitlines()) > 2)
+    assert again.locked()

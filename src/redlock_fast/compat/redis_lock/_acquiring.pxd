@@ -1,3 +1,3 @@
 from redlock_fast.compat._shared.fast_path.main_api cimport acquire, is_lock
 from redlock_fast.compat._shared.fast_path.releases cimport release_now
-from redlock_fast.compat.redis_lock._state cimport held_of, is_renewed, keep, key_of, ttl_of
+from redlock_fast.compat.redis_lock._state cimport is_renewed, keep, key_of, ttl_of
