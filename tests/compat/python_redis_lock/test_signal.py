@@ -110,3 +110,35 @@ def test_a_client_for_one_lock_starts_no_thread(server, make_proxy, monkeypatch)
         lock.release()
         assert not lock._rf_fast()._driver.maintenance.running
         assert server.keys() == [SIGNAL.encode()]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("expire", [None, 100])
+def test_a_release_on_a_busy_server_signals_once_that_is_free(server, expire):
+    server.command("CONFIG", "SET", "lua-time-limit", 1)
+    with (
+        redis.from_url(server.url, socket_timeout=0.1) as client,
+        socket.create_connection(("127.0.0.1", server.port)) as looping,
+    ):
+        lock = Lock(client, "res", expire, signal_expire=HOUR)
+        assert lock.acquire()
+        looping.sendall(b"EVAL 'while true do end' 0\r\n")
+        with pytest.raises(redis.ResponseError, match="BUSY"):
+            eventually(lambda: not server.command("PING"))
+        with suppress(redis.RedisError):  # only without a ttl
+            lock.release()
+        time.sleep(0.1)  # the signal's reply is not awaited
+        server.command("SCRIPT", "KILL")
+        assert looping.recv(1) == b"-"
+        eventually(lambda: server.keys() == [SIGNAL.encode()])
+
+
+def test_the_delete_after_a_failed_check_of_an_id_signals(server, monkeypatch):
+    def interrupt_after_the_set(*_):
+        if server.keys():
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(Fast, "owned_as", interrupt_after_the_set)
+    with redis.from_url(server.url) as client, pytest.raises(KeyboardInterrupt):
+        Lock(client, "res", id="mine", signal_expire=HOUR).acquire()
+    assert server.keys() == [SIGNAL.encode()]
