@@ -162,12 +162,11 @@ def test_a_token_that_may_recur_stays_with_the_fast_client(make_local_masters):
             Constant(clients, retry_count=1, retry_delay=0).lock("res", 100_000)
 
 
-@pytest.mark.parametrize("closing", [(0, 1), (1, 2)])
 @pytest.mark.parametrize("is_earlier", [False, True])
-def test_servers_that_close_new_connections_count_as_full(
-    scene, make_local_masters, make_proxy, closing, is_earlier
+def test_a_single_server_that_closes_new_connections_counts_as_full(
+    scene, make_local_masters, make_proxy, is_earlier
 ):
-    servers = make_local_masters(3)
+    servers = make_local_masters(1)
     proxies = [make_proxy(server) for server in servers]
     clients = [scene.client(proxy) for proxy in proxies]
     subject = first = subject_of(scene, clients)
@@ -176,10 +175,9 @@ def test_servers_that_close_new_connections_count_as_full(
         if scene.kind in (RedlockPy, Glasslion):
             subject = subject_of(scene, clients)
             subject.inherit(first)
-    for i in closing:
-        scene.call(clients[i].ping)
-        proxies[i].refusing = True  # as a TLS server at maxclients
-        scene.call(clients[i].client_kill_filter, _type="normal")
+    scene.call(clients[0].ping)
+    proxies[0].refusing = True  # as a TLS server at maxclients
+    scene.call(clients[0].client_kill_filter, _type="normal")
     if not is_earlier:
         assert subject.acquire()
     subject.release()
@@ -192,8 +190,24 @@ def test_servers_that_close_new_connections_count_as_full(
         main_api.await_deletes(fast)
 
 
+@only(Pottery, RedlockPy, Glasslion)
+def test_a_restart_behind_a_proxy_is_outlasted_while_another_server_is_down(
+    scene, make_local_masters, make_proxy
+):
+    class Restarting(ConstantBackoff):
+        def compute(self, failures):
+            proxies[1].refusing = False
+            return 0.05
+
+    proxies = [make_proxy(server) for server in make_local_masters(3)]
+    clients = [scene.client(proxy, retry=Retry(Restarting(0), 20)) for proxy in proxies]
+    proxies[0].refusing = proxies[1].refusing = True
+    assert subject_of(scene, clients).acquire()
+
+
 @only(Pottery, Glasslion)
-def test_an_outage_behind_proxies_is_retried_once(scene, make_local_masters, make_proxy):
+@pytest.mark.parametrize("count", [1, 3])
+def test_an_outage_behind_proxies_is_retried_once(scene, make_local_masters, make_proxy, count):
     pauses = []
 
     class Counted(ConstantBackoff):
@@ -201,7 +215,7 @@ def test_an_outage_behind_proxies_is_retried_once(scene, make_local_masters, mak
             pauses.append(failures)
             return 0
 
-    proxies = [make_proxy(server) for server in make_local_masters(3)]
+    proxies = [make_proxy(server) for server in make_local_masters(count)]
     clients = [scene.client(proxy, retry=Retry(Counted(0), 3)) for proxy in proxies]
     for proxy in proxies:
         proxy.refusing = True
