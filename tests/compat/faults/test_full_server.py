@@ -149,18 +149,28 @@ def test_a_release_whose_connection_breaks_uses_the_programs(scene, server, make
 
 
 @only(RedisPy, RedisPyAsyncio)
-@pytest.mark.parametrize("is_same_object", [False, True])
-def test_an_earlier_delete_does_not_end_a_lock_whose_token_is_used_again(
-    scene, server, is_same_object
-):
-    client = scene.client(server)
-    first, second = (scene.subject(client, seconds=None) for _ in range(2))
+@pytest.mark.parametrize("shared", ["lock object", "client", "server"])
+def test_an_earlier_delete_does_not_end_a_lock_whose_token_is_used_again(scene, server, shared):
+    clients = [scene.client(server)]
+    clients.append(scene.client(server) if shared == "server" else clients[0])
+    first, second = (scene.subject(client, seconds=None) for client in clients)
     assert first.acquire()
-    token, again = first.lock.local.token, first if is_same_object else second
+    token, again = first.lock.local.token, first if shared == "lock object" else second
     time.sleep(0.11)  # a younger lock is released without a look at the connection
-    with full(scene, client):
+    kept = {scene.call(client.client_id) for client in clients}
+    scene.call(clients[0].config_set, "maxclients", 1)
+    try:
+        for row in scene.call(clients[0].client_list):
+            if int(row["id"]) not in kept:
+                scene.call(clients[0].client_kill_filter, _id=row["id"])
         first.release()
         assert scene.call(again.lock.acquire, token=token)
+    finally:
+        scene.call(clients[0].config_set, "maxclients", 10_000)
     # The drop-in's new connection sends what is still pending before this query.
-    eventually(lambda: again.locked() and len(server.command("CLIENT", "LIST").splitlines()) > 2)
+    eventually(
+        lambda: (
+            first.locked() and len(server.command("CLIENT", "LIST").splitlines()) > 1 + len(kept)
+        )
+    )
     assert again.locked()
