@@ -3,6 +3,7 @@
 import socket
 import time
 from contextlib import suppress
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -142,3 +143,23 @@ def test_the_delete_after_a_failed_check_of_an_id_signals(server, monkeypatch):
     with redis.from_url(server.url) as client, pytest.raises(KeyboardInterrupt):
         Lock(client, "res", id="mine", signal_expire=HOUR).acquire()
     assert server.keys() == [SIGNAL.encode()]
+
+
+def test_a_release_on_a_server_that_cannot_save_signals_once_that_accepts_writes(server):
+    with redis.from_url(server.url) as client:
+        lock = Lock(client, "res", 100, signal_expire=HOUR)
+        assert lock.acquire()
+        client.config_set("save", "3600 1")
+        folder = Path(client.config_get("dir")["dir"])
+        (blocker := folder / client.config_get("dbfilename")["dbfilename"]).unlink(missing_ok=True)
+        blocker.mkdir()
+        try:
+            client.bgsave()
+            eventually(lambda: client.info("persistence")["rdb_last_bgsave_status"] == "err")
+            lock.release()
+            eventually(lambda: client.info("errorstats")["errorstat_MISCONF"]["count"] > 1)
+        finally:
+            client.config_set("save", "")
+            blocker.rmdir()
+        eventually(lambda: server.keys() == [SIGNAL.encode()])
+        client.save()  # clears the error for the server's next test
