@@ -13,7 +13,7 @@ TABLE = """
     reused  moved   must    LIVE            SET_DIRECTLY  RELEASED          TOKEN_ONLY
     no      no      no      FAST            -             REPEAT            BY_TOKEN
     no      yes     no      FAST_THEN_USER  -             REPEAT_THEN_USER  BY_TOKEN_THEN_USER
-    no      no      yes     USER_THEN_FAST  -             USER_THEN_FAST    USER_THEN_FAST
+    no      no      yes     USER_OR_FAST    -             USER_OR_FAST      USER_OR_FAST
     no      yes     yes     USER_THEN_FAST  -             USER_THEN_FAST    USER_THEN_FAST
     yes     no      no      FAST_CONFIRMED  AS_SET        REPEAT            BY_TOKEN
     yes     yes     no      USER_ONLY       USER_ONLY     USER_ONLY         USER_ONLY
