@@ -61,6 +61,7 @@ class World:
     # keys would have expired.
     guarded = False
     wake_ns = 0  # a client's delay in reacting to received bytes or to an overdue timer
+    switch_ns = 0  # how long a call may wait for a failover that Sentinels have announced
     story = None
     verbose = False
     actor = ""

@@ -9,6 +9,8 @@ cdef extern from "system.h" nogil:
     # Non-blocking send and receive. Both return a count of bytes, or -1 and set `last_error`.
     Py_ssize_t send_now "rl_send"(int fd, const char* data, size_t size)
     Py_ssize_t receive_now "rl_receive"(int fd, char* data, size_t size)
+    # Like `receive_now` for one byte, but that stays in the socket.
+    Py_ssize_t peek_now "rl_peek"(int fd, char* byte)
     # The error code of a finished connect; 0: it succeeded.
     int connect_error "rl_connect_error"(int fd)
     # Make `close_socket` reset the connection (RST), discarding unsent bytes.

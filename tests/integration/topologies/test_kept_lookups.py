@@ -16,7 +16,7 @@ from support.tls_front import TlsFront
 
 from redlock_fast import Redlock
 from redlock_fast._config.masters import Secret, parse_masters
-from redlock_fast._io.lookups import lookup_pool
+from redlock_fast._io.lookups import kept_connection, lookup_pool
 from redlock_fast._io.lookups.discovery.cluster import find_slots
 from redlock_fast._io.lookups.discovery.sentinel import find_primary
 from redlock_fast._io.lookups.endpoints import LookupFailed
@@ -98,7 +98,8 @@ def lookups(net, certs):
 def skip_seconds(monkeypatch):
     """Move the pool's clock ahead."""
     skipped, now_ns = [], lookup_pool.now_ns
-    monkeypatch.setattr(lookup_pool, "now_ns", lambda: now_ns() + sum(skipped) * 10**9)
+    for module in lookup_pool, kept_connection:
+        monkeypatch.setattr(module, "now_ns", lambda: now_ns() + sum(skipped) * 10**9)
     return skipped.append
 
 

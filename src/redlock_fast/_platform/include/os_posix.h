@@ -106,6 +106,7 @@ static inline void rl_rwlock_init(rl_rwlock *lock)
 #define rl_close close
 #define rl_send(fd, data, size) send(fd, data, size, RL_SEND_FLAGS)
 #define rl_receive(fd, data, size) recv(fd, data, size, MSG_DONTWAIT)
+#define rl_peek(fd, byte) recv(fd, byte, 1, MSG_DONTWAIT | MSG_PEEK)
 
 static inline void rl_prepare_descriptor(int fd)
 {

@@ -105,6 +105,7 @@ typedef SRWLOCK rl_rwlock;
 #define rl_close closesocket
 #define rl_send(fd, data, size) send(fd, data, (int)Py_MIN(size, INT_MAX), 0)
 #define rl_receive(fd, data, size) recv(fd, data, (int)(size), 0)
+#define rl_peek(fd, byte) recv(fd, byte, 1, MSG_PEEK)
 
 static inline PyObject *rl_error_text(int error)
 {

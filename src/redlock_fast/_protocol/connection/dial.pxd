@@ -18,6 +18,7 @@ cdef class LookupRequest:
     cdef readonly bint majority
     cdef readonly bint is_repeat
     cdef readonly bint is_disputed
+    cdef readonly bint reads_notices
     cdef readonly tuple endpoint
     cdef readonly str hostname
     cdef readonly frozenset members
@@ -41,11 +42,13 @@ cdef class LookupResult:
     cdef public tuple slots
     cdef public frozenset members
     cdef public dict hostnames
+    cdef public tuple notices
     cdef public str outcome
     cdef public str cause
     cdef public str reason
 
 cdef class View:
+    cdef tuple endpoint         # the (host, port) under which the Sentinels name this primary
     cdef int64_t epoch          # the Sentinels' configuration epoch for this primary
     cdef int64_t until_ns       # after this, the connection takes only deletes; see `VIEW_MS`
     cdef int64_t asked_ns       # when the lookup under way began; 0: there is none

@@ -10,6 +10,7 @@ class LookupRequest:
     majority: bool
     is_repeat: bool
     is_disputed: bool
+    reads_notices: bool
     endpoint: Endpoint | None
     hostname: str | None
     members: frozenset[bytes]
@@ -34,6 +35,7 @@ class LookupResult:
     slots: tuple[tuple[int, int, Endpoint], ...]
     members: frozenset[bytes]
     hostnames: dict[Endpoint, str]
+    notices: tuple[tuple[object, Endpoint | None, Endpoint | None], ...]
     outcome: str
     cause: str
     reason: str | None

@@ -50,6 +50,7 @@ cdef class LookupRequest:
         is_repeat: the same lookup is still waiting for DNS.
         is_disputed: the only seed has named another primary, without a higher epoch. It may be a
             balancer, so the lookup needs a new connection, which can reach another Sentinel.
+        reads_notices: ask no server, but read what the subscribed Sentinels have sent.
         turn: the lookup's sequence number, so that the seeds take turns to confirm `expected`.
     """
 
@@ -66,6 +67,7 @@ cdef class LookupResult:
         minority: at most half of the seeds have named this primary, or this new Cluster.
         slots: a Cluster's (first slot, last slot, endpoint), in order.
         members, hostnames: its node IDs, and the names that are announced beside endpoints.
+        notices: for `reads_notices`, each `Notice` about this set, the oldest first.
         login_lasts_ns: the time until the credential provider is called again.
         username, password: the credentials for AUTH; both None without a credential provider.
         outcome, cause: why the lookup failed, as a word and a message; empty on success.
@@ -73,7 +75,7 @@ cdef class LookupResult:
     """
 
     def __cinit__(self):
-        self.places = self.slots = self.tls_names = ()
+        self.places = self.slots = self.tls_names = self.notices = ()
         self.login_lasts_ns = 60_000_000_000
         self.outcome = self.cause = ""
 
@@ -200,7 +202,7 @@ cdef class Locator:
             dial.host = self.tls_name
         elif dial.other_hosts:
             dial.host = dial.other_hosts.pop(0)
-        dial.view.epoch = result.epoch
+        dial.view.epoch, dial.view.endpoint = result.epoch, result.endpoint
         if self.needs_view:
             dial.view.until_ns = self.lookup_ns + VIEW_NS
         dial.login_due_ns = self.lookup_ns + result.login_lasts_ns

@@ -1,0 +1,3 @@
+cdef class Inbox:
+    cdef readonly object notices
+    cdef readonly dict sockets

@@ -1,0 +1,194 @@
+"""Clients subscribe to the Sentinels, and wait for a failover that those announce."""
+
+import time
+from contextlib import suppress
+
+import pytest
+import redis
+from support.fakes import CLOSE, SILENCE, resp
+from support.helpers import HOUR, descriptors, eventually, in_child, pair
+
+from redlock_fast import Redlock
+from redlock_fast._io.lookups.subscription import CHANNELS
+from redlock_fast.compat.redis_lock import Lock
+from redlock_fast.testing import LocalSentinel
+
+pytestmark = pytest.mark.tls_path("native")  # lookups always use `ssl`
+both_facades = pytest.mark.parametrize(
+    "facade", ["threads", pytest.param("asyncio", marks=pytest.mark.twin)], indirect=True
+)
+LOOKUP_RULES = "on", ">pw", "+sentinel|master", "+sentinel|get-master-addr-by-name", "+info"
+
+
+def steady(servers):
+    for sentinel in servers.sentinels:  # a busy machine must cause no failover
+        sentinel.command("SENTINEL", "SET", "locks", "down-after-milliseconds", 60_000)
+    return servers
+
+
+@pytest.fixture(scope="module")
+def running():
+    with LocalSentinel() as servers:
+        yield steady(servers)
+
+
+@pytest.fixture
+def servers(running):
+    eventually(lambda: not any(subscribers(running)))
+    yield running
+    for sentinel in running.sentinels:
+        sentinel.resume()
+        sentinel.command("ACL", "DELUSER", "locks")
+        sentinel.command("ACL", "LOG", "RESET")
+    running.primary.flush()
+
+
+@pytest.fixture(params=["plain", "tls"])
+def url_of(request, make_tls_front, certs):
+    """Return a function that gives a set's URL. Its Sentinels may be behind TLS."""
+
+    def make(sentinels):
+        if request.param == "plain":
+            hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in sentinels)
+            return f"redis+sentinel://{hosts}/locks?ssl=false"
+        make.fronts = [make_tls_front(sentinel) for sentinel in sentinels]
+        hosts = ",".join(f"localhost:{front.port}" for front in make.fronts)
+        return f"redis+sentinel://{hosts}/locks?ssl=false&sentinel_ssl=true&ssl_ca_certs={certs.ca}"
+
+    make.fronts = []
+    return make
+
+
+def subscribers(servers):
+    lists = [sentinel.command("CLIENT", "LIST") for sentinel in servers.sentinels]
+    return [clients.count(b" sub=%d " % len(CHANNELS)) for clients in lists]
+
+
+def use_for(client, seconds):
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        pair(client)
+        time.sleep(0.05)
+
+
+def is_primary(server):
+    with suppress(OSError, redis.ConnectionError):  # its promotion closes its connections
+        return server.command("ROLE")[0] == b"master"
+    return False
+
+
+@both_facades
+@pytest.mark.timing
+@pytest.mark.versions
+@pytest.mark.sampled
+@pytest.mark.parametrize("verb", ["acquire", "release"])
+def test_a_call_just_after_the_promotion_goes_to_the_new_primary(make_client, url_of, verb):
+    with LocalSentinel() as servers:
+        old, new = steady(servers).nodes
+        client = make_client([url_of(servers.sentinels)])
+        held = client.acquire("held", HOUR)
+        eventually(lambda: new.keys() and subscribers(servers) == [1, 1, 1])
+        servers.sentinels[2].command("SENTINEL", "FAILOVER", "locks")
+        eventually(lambda: is_primary(new))
+        if verb == "acquire":
+            assert client.acquire("res", HOUR, wait=0)
+        else:
+            assert held.release()
+        assert sorted(new.keys()) == ([b"held", b"res"] if verb == "acquire" else [])
+        assert not old.command("EXISTS", "res")
+        client.close()
+
+
+@both_facades
+def test_a_client_subscribes_to_every_sentinel_until_it_closes(servers, make_client, url_of):
+    client = make_client([url_of(servers.sentinels)])
+    eventually(lambda: subscribers(servers) == [1, 1, 1])
+    client.close()
+    eventually(lambda: not any(subscribers(servers)))
+
+
+@pytest.mark.timing
+def test_a_sentinel_that_replies_after_the_majority_is_subscribed_too(servers, make_proxy):
+    *near, distant = servers.sentinels
+    proxy = make_proxy(distant)
+    proxy.up.delay_ms = 100
+    hosts = ",".join(f"127.0.0.1:{each.port}" for each in (*near, proxy))
+    with Redlock(f"redis+sentinel://{hosts}/locks") as client:
+        pair(client)
+        eventually(lambda: subscribers(servers) == [1, 1, 1])
+        time.sleep(0.5)
+        assert subscribers(servers) == [1, 1, 1]
+
+
+@pytest.mark.extra
+def test_routine_lookups_keep_each_subscription_and_restore_one_that_ends(servers, url_of):
+    with Redlock(url_of(servers.sentinels)) as client:
+        use_for(client, 3.5)
+        assert [front.accepted for front in url_of.fronts] in ([], [1, 1, 1])
+        assert servers.sentinels[1].command("CLIENT", "KILL", "TYPE", "pubsub") == 1
+        eventually(lambda: pair(client) or subscribers(servers) == [1, 1, 1], 10)
+        assert client.stats()["masters"][0]["reconnects"] == 0
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("rules", [(), ("+subscribe", "+unsubscribe"), ("+subscribe", "&*")])
+def test_a_refusal_fails_nothing_and_is_not_repeated(servers, url_of, rules):
+    for sentinel in servers.sentinels:
+        sentinel.command("ACL", "SETUSER", "locks", "resetchannels", *LOOKUP_RULES, *rules)
+    url = f"{url_of(servers.sentinels)}&sentinel_username=locks&sentinel_password=pw"
+    with Redlock(url) as client:
+        use_for(client, 4.5)
+    for sentinel in servers.sentinels:
+        assert sum(row[row.index(b"count") + 1] for row in sentinel.command("ACL", "LOG")) <= 1
+    assert all(front.accepted <= 1 + ("&*" in rules) for front in url_of.fronts)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("reply", [b"+OK\r\n", b"-ERR unknown command\r\n", CLOSE, SILENCE])
+def test_an_imitation_of_sentinel_need_not_know_subscribe(masters, make_fake, url_of, reply):
+    def answer(command, talk):
+        if command[0].endswith(b"SUBSCRIBE"):
+            return reply
+        return {
+            b"MASTER": resp(["config-epoch", "1", "num-other-sentinels", "2"]),
+            b"GET-MASTER-ADDR-BY-NAME": resp(["127.0.0.1", str(masters[0].port)]),
+            b"clients": resp("connected_clients:1\r\nmaxclients:10000"),
+        }[command[1]]
+
+    fakes = [make_fake(answer) for _ in range(2)]
+    with Redlock(url_of(fakes)) as client:
+        use_for(client, 2.5)
+    assert reply is SILENCE or [len(fake.named("SUBSCRIBE")) for fake in fakes] == [1, 1]
+
+
+def test_a_drop_in_and_a_client_with_a_quarantine_do_not_subscribe(servers):
+    sentinels = redis.Sentinel([("127.0.0.1", port) for port in servers.sentinels.ports])
+    with (
+        sentinels.master_for("locks") as theirs,
+        Lock(theirs, "res", 60),
+        Redlock(servers.url, quarantine=True, max_ttl=60_000) as client,
+    ):
+        client.enroll()
+        assert not any(subscribers(servers))
+    for sentinel in sentinels.sentinels:
+        sentinel.close()
+
+
+def test_a_forked_child_closes_the_inherited_subscriptions(servers):
+    ports = [f", {port})" for port in servers.sentinels.ports]
+
+    def inherited():
+        return {ends for ends in descriptors().values() if any(port in ends for port in ports)}
+
+    before = inherited()
+    with Redlock(servers.url) as client:
+        pair(client)
+        eventually(lambda: subscribers(servers) == [1, 1, 1])
+        ours = inherited() - before
+        assert len(ours) == 3
+
+        def child():
+            assert not ours & inherited()
+
+        in_child(child)
+        assert subscribers(servers) == [1, 1, 1]
