@@ -260,6 +260,24 @@ def test_doctor_names_the_sentinels_that_deny_the_commands_of_tls_lookups(
         assert lookup_findings(cli, with_tls) == []
 
 
+def test_doctor_names_the_permissions_that_a_client_needs_to_hear_of_a_failover(cli):
+    def remedies():
+        _, found, _ = cli([url], "doctor", "--json", "--ignore=failover")
+        return [each["remedy"] for each in found if each["check"] == "sentinel-notices"]
+
+    rules = "on >tulip resetchannels +sentinel|master +sentinel|get-master-addr-by-name"
+    channels = "&+promoted-slave &+selected-slave &+switch-master &-failover-abort-slave-timeout"
+    with LocalSentinel() as servers:
+        url = f"{servers.url}?sentinel_username=app&sentinel_password=tulip"
+        for sentinel in servers.sentinels:
+            sentinel.command("ACL", "SETUSER", "app", *rules.split())
+        (remedy,) = remedies()
+        assert remedy == f"ACL SETUSER app +info +subscribe +unsubscribe {channels}"
+        for sentinel in servers.sentinels:
+            sentinel.command(*remedy.split())
+        assert remedies() == []
+
+
 def test_doctor_names_the_cluster_nodes_that_deny_the_commands_of_tls_lookups(
     cli, certs, make_tls_front
 ):
