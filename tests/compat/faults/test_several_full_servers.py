@@ -1,13 +1,14 @@
 """At `maxclients`, the Redlock drop-ins work over their clients' open connections."""
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 from support.dropins import Glasslion, Pottery, PotteryAsyncio, RedlockPy, scene_of
-from support.helpers import eventually
+from support.helpers import calls_of, eventually, refresh_stats
 
 from redlock_fast.compat import redlock_py
 from redlock_fast.compat._shared.fast_path import main_api
@@ -149,6 +150,21 @@ def test_no_call_uses_up_its_retries_first(scene, make_local_masters):
         for _ in range(3):
             assert subject.acquire()
             subject.release()
+
+
+@only(RedlockPy, Glasslion)
+def test_a_first_call_that_is_refused_waits_like_any_other(scene, masters):
+    holder, subject = (subject_of(scene, [scene.client(masters[0])]) for _ in range(2))
+    subject.lock.retry_count, subject.lock.retry_times = 2, 3
+    subject.lock.retry_delay = 30 if scene.kind is RedlockPy else 30_000
+    assert holder.acquire()
+    refresh_stats(masters)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(subject.acquire)
+        eventually(lambda: calls_of(masters[0]).get("set", 0) > 1)
+        holder.release()
+        assert waiting.result(10)
+    subject.release()
 
 
 def test_a_token_that_may_recur_stays_with_the_fast_client(make_local_masters):
