@@ -238,6 +238,17 @@ def test_what_a_drop_in_is_given_is_finalized(check, name):
     check(f"{SERVERS}import redlock_fast.compat.{name} as module{DROP_INS[name]}")
 
 
+@pytest.mark.extra
+@pytest.mark.parametrize("name", DROP_INS)
+def test_a_second_import_of_a_drop_in_keeps_nothing_alive(check, name):
+    use = f"import redlock_fast.compat.{name} as module{DROP_INS[name]}"
+    check(f"""{SERVERS}import redlock_fast.compat.{name}
+logging.getLogger("redlock_fast").addFilter(callback)
+for name in [name for name in sys.modules if name.startswith("redlock_fast")]:
+    del sys.modules[name]
+{use}""")
+
+
 GUARD = """
 class Guard:
     def __init__(self, lock):
