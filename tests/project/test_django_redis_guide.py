@@ -27,6 +27,13 @@ print(make_report())
 reports.work = lambda: cache.delete("report")
 print(make_report())
 """
+# Without a DSN, Sentry sends nothing.
+SENTRY = """
+import sentry_sdk
+from sentry_sdk.integrations.redis import RedisIntegration
+
+sentry_sdk.init(dsn="", integrations=[RedisIntegration()], auto_enabling_integrations=False)
+"""
 
 
 @pytest.fixture
@@ -65,6 +72,24 @@ def test_the_cache_locks_through_the_drop_in_and_excludes_old_processes(
     settings = project / "settings.py"
     settings.write_text(settings.read_text().replace('compat.install("redis_lock")', ""))
     assert run(project, attempt, **urls) == ["False"]
+
+
+@pytest.mark.slow  # `make recipes` installs Sentry
+def test_under_sentry_the_settings_keep_the_fast_path_and_default_timeout(
+    project, make_local_masters
+):
+    (server,) = make_local_masters(1)
+    urls = {"CACHE_URL": server.url, "LOCKS_URL": server.url}
+    (expiry,) = re.findall("`([^`]*default_timeout = 10)`", PAGE)
+    settings = project / "settings.py"
+    text = f"{settings.read_text()}{expiry}\n{SENTRY}"
+    code = "from check import lock; lock.acquire(); print(lock.redis.pttl(lock.name) > 0)"
+    settings.write_text(text)
+    assert run(project, code, **urls) == [":1:report True", "True"]
+
+    server.command("FLUSHALL")
+    settings.write_text(text.replace("compat.bypass_tracers = True", ""))
+    assert run(project, code, **urls) == [":1:report False", "False"]
 
 
 @pytest.mark.linux("a download of Redis 7.0")

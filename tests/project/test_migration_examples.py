@@ -11,14 +11,15 @@ from redis.backoff import ConstantBackoff, NoBackoff
 from redis.retry import Retry
 from support.helpers import HOUR, SLACK_MS, Stopwatch, eventually, in_time
 
-from redlock_fast import LockLost
+from redlock_fast import LockLost, compat
 from redlock_fast.compat._shared.fast_path import fast
 from redlock_fast.compat.redis_lock import Lock
 
 pytestmark = pytest.mark.extra
 
-GUIDES = Path(__file__).resolve().parents[2] / "docs/guides/migrating"
-PAGE = (GUIDES / "redis-py.md").read_text()
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+REFERENCE = DOCS / "reference/drop-in-differences.md"
+PAGE = (DOCS / "guides/migrating/redis-py.md").read_text()
 DROP_IN, NATIVE = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 
 
@@ -29,6 +30,7 @@ def server(make_local_masters):
 
 def test_a_caller_that_is_already_waiting_gives_up_in_an_outage(server, monkeypatch):
     monkeypatch.setattr(fast, "_open", set())  # the drop-in's internal clients, to close them
+    monkeypatch.setattr(compat, "bypass_tracers", False)  # undoes the example's setting
     server.command("SET", "lock:report", "rival", "PX", HOUR)
     # The client's default retries would add random pauses.
     session = {"no_retry": Retry(NoBackoff(), 0)}
@@ -73,7 +75,7 @@ def test_the_equivalent_of_a_plain_extend_adds_to_the_time_left(server, make_cli
 
 
 def test_with_the_documented_retry_a_release_returns_only_once_its_key_is_gone(server, make_proxy):
-    option = re.search("`retry=(.*?)`", (GUIDES / "all-drop-ins.md").read_text())[1]
+    option = re.search("`retry=(.*?)`", REFERENCE.read_text())[1]
     retry = eval(option, {"Retry": Retry, "ConstantBackoff": ConstantBackoff})
     proxy = make_proxy(server)
     with redis.Redis.from_url(proxy.url, retry=retry) as client, ThreadPoolExecutor(1) as pool:
