@@ -2,7 +2,7 @@
 
 cdef class Workers:
     cdef int max_threads
-    cdef int running
+    cdef readonly int running
     cdef int max_per_key
     cdef dict waiting
     cdef list busy

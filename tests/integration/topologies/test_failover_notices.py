@@ -1,7 +1,8 @@
 """Clients subscribe to the Sentinels, and wait for a failover that those announce."""
 
 import time
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 
 import pytest
 import redis
@@ -97,6 +98,73 @@ def test_a_call_just_after_the_promotion_goes_to_the_new_primary(make_client, ur
         assert sorted(new.keys()) == ([b"held", b"res"] if verb == "acquire" else [])
         assert not old.command("EXISTS", "res")
         client.close()
+
+
+def promote(servers):
+    """Begin a bare failover. Returns the new primary, before any Sentinel names it."""
+    new = servers.nodes[1]
+    servers.sentinels[0].command("SENTINEL", "FAILOVER", "locks")
+    eventually(lambda: is_primary(new))
+    return new
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_the_wait_fails_no_caller_that_queues_for_the_same_name():
+    def work(fair):
+        with client.lock(f"res:{fair}", wait=500, fair=fair):
+            return True
+
+    with LocalSentinel() as servers, Redlock(steady(servers).url) as client:
+        pair(client)
+        eventually(lambda: subscribers(servers) == [1, 1, 1])
+        promote(servers)
+        with ThreadPoolExecutor(8) as threads:
+            assert all(threads.map(work, [False, True] * 4))
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_an_idle_holder_renews_and_extends_on_the_new_primary():
+    with (
+        LocalSentinel() as servers,
+        Redlock(steady(servers).url) as renewing,
+        Redlock(servers.url) as extending,
+    ):
+        renewed, extended = renewing.acquire("a", 3000, renew=True), extending.acquire("b", 30_000)
+        eventually(lambda: subscribers(servers) == [2, 2, 2])
+        new = servers.failover()
+        assert extended.extend(HOUR)
+        assert new.command("PTTL", "b") > 30_000
+        assert not renewed.wait_lost(4000)
+        assert new.command("EXISTS", "a")
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_other_masters_that_are_a_quorum_grant_without_the_old_primary(masters):
+    with LocalSentinel() as servers, Redlock([steady(servers).url, *masters.urls[:2]]) as client:
+        pair(client)
+        eventually(lambda: subscribers(servers) == [1, 1, 1])
+        servers.nodes[1].command("ACL", "SETUSER", "default", "-slaveof", "-replicaof")
+        servers.sentinels[0].command("SENTINEL", "FAILOVER", "locks")
+        state = ("SENTINEL", "MASTER", "locks")
+        eventually(lambda: b"wait_promotion" in servers.sentinels[0].command(*state))
+        began = time.monotonic()
+        assert client.acquire("res", HOUR, wait=0)
+        assert time.monotonic() < began + 1
+        assert not servers.nodes[0].command("EXISTS", "res")
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_hung_sentinel_takes_no_thread_from_the_lookups_of_new_clients(servers):
+    servers.sentinels[2].pause()
+    began = time.monotonic()
+    with ExitStack() as stack:
+        for _ in range(80):
+            pair(stack.enter_context(Redlock(servers.url)))
+        assert time.monotonic() < began + 2  # 0.4 s for every eight of them would be 3.6 s
 
 
 @both_facades
