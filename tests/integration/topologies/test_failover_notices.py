@@ -158,6 +158,30 @@ def test_other_masters_that_are_a_quorum_grant_without_the_old_primary(masters):
 
 @pytest.mark.extra
 @pytest.mark.timing
+def test_another_sets_failover_leaves_no_lock_on_a_bare_quorum(masters):
+    with (
+        LocalSentinel() as servers,
+        LocalSentinel(service="cache", sentinels=1) as other,
+        Redlock([steady(servers).url, *masters.urls[:2]]) as client,
+    ):
+        pair(client)
+        eventually(lambda: subscribers(servers) == [1, 1, 1])
+        sentinel, old = servers.sentinels[0], other.primary.port
+        other.sentinels.kill(0)
+        sentinel.command("SENTINEL", "MONITOR", "cache", "127.0.0.1", old, 1)
+
+        def has_moved():
+            with suppress(redis.ResponseError):  # until it knows the replica
+                sentinel.command("SENTINEL", "FAILOVER", "cache")
+            return int(sentinel.command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "cache")[1]) != old
+
+        eventually(has_moved, 15)
+        assert client.acquire("res", HOUR).detach()
+        eventually(lambda: servers.primary.command("EXISTS", "res"))
+
+
+@pytest.mark.extra
+@pytest.mark.timing
 def test_a_hung_sentinel_takes_no_thread_from_the_lookups_of_new_clients(servers):
     servers.sentinels[2].pause()
     began = time.monotonic()
