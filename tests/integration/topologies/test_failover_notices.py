@@ -110,6 +110,19 @@ def promote(servers):
 
 @pytest.mark.extra
 @pytest.mark.timing
+def test_a_release_that_has_to_reconnect_goes_to_the_new_primary(url_of):
+    with LocalSentinel() as servers, Redlock([url_of(servers.sentinels)]) as client:
+        old, new = steady(servers).nodes
+        held = client.acquire("held", HOUR)
+        eventually(lambda: new.keys() and subscribers(servers) == [1, 1, 1])
+        old.command("CLIENT", "KILL", "TYPE", "normal")
+        promote(servers)
+        assert held.release()
+        assert not new.keys()
+
+
+@pytest.mark.extra
+@pytest.mark.timing
 def test_the_wait_fails_no_caller_that_queues_for_the_same_name():
     def work(fair):
         with client.lock(f"res:{fair}", wait=500, fair=fair):
