@@ -12,7 +12,7 @@ from pathlib import Path
 COPY = "README-PyPI.md"
 FROM_A_CLONE = re.compile(r"<!-- install\b.*?<!-- end of install -->", re.DOTALL)
 FROM_PYPI = """\
-It needs CPython 3.11 to 3.15. On a platform without a wheel, it also needs a C compiler.
+It needs CPython 3.14 or 3.15. On a platform without a wheel, it also needs a C compiler.
 
 ```sh
 pip install redlock-fast  # or: uv add redlock-fast

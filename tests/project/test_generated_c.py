@@ -44,7 +44,7 @@ RUNS_PYTHON = (
     r"Object_(Fast|Vector)?[Cc]all\w*\(|CallUnboundCMethod|PyErr_CheckSignals\(|PyIter_Send\("
     r"|Yield_From\(|GetIterNextFunc\(|__Pyx_Import\("
 )
-# Freeing an object can run a finalizer. Before CPython 3.12, allocating a container can too.
+# Freeing an object can run a finalizer. An allocation counts too, as a precaution.
 RUNS_FINALIZER = r"DECREF\w*\(|Py(List|Tuple|Dict|Set)_New\w*\(|tp_new\w*\(|NewRef\("
 
 

@@ -36,8 +36,7 @@ cdef list _steps = []                   # (time of day in ns, call, text)
 cdef Py_ssize_t _dropped = 0
 cdef bint _writing = False
 cdef object _calls = 0
-# The latest call of each thread or task, as (number, caller), the oldest first. It is no context
-# variable: before CPython 3.12, a finalizer that sets one while another is being set can crash.
+# The latest call of each thread or task, as (number, caller), the oldest first.
 cdef dict _latest = {}
 cdef object _running_task = None
 # True in a handler. If that takes a lock, it must cause no records, or the log would never end.

@@ -62,7 +62,7 @@ class Api:
         try:
             module = importlib.import_module(self.module)
             return functools.reduce(getattr, member.split("."), module)
-        except (ModuleNotFoundError, AttributeError):
+        except ModuleNotFoundError, AttributeError:
             return None
 
 

@@ -108,4 +108,7 @@ def table(scene, old, new):
         cells = (f"{stars.get(f, '')}{shown(f, before)}|{shown(f, now)}" for f in figures)
         rows.append([phase, *cells])
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    return ["  ".join([name.ljust(first), *map(str.rjust, row, widths)]) for name, *row in rows]
+    return [
+        "  ".join([name.ljust(first), *map(str.rjust, row, widths, strict=True)])
+        for name, *row in rows
+    ]

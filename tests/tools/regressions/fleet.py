@@ -84,7 +84,9 @@ class Scene(Topology):
         self.urls = self.nodes.urls
         self.net, self.commands = Net(), Counter()
         stack.callback(self.net.close)
-        self.paths = [list(map(self.path_to, self.nodes, row)) for row in self.round_trips_ms]
+        self.paths = [
+            list(map(self.path_to, self.nodes, row, strict=False)) for row in self.round_trips_ms
+        ]
         # The read-only phase needs an address for REPLICAOF. This port refuses all connections.
         self.no_primary = stack.enter_context(socket.socket())
         self.no_primary.bind(("127.0.0.1", 0))

@@ -30,8 +30,7 @@ _ALERTS = {"certificate required": "no client certificate"} | dict.fromkeys((
 # Advice by OpenSSL's X509_V_ERR code: for an unknown issuer, and for VERIFY_X509_STRICT failures.
 _REMEDIES = dict.fromkeys((2, 18, 19, 20, 21), "; name its CA with ssl_ca_certs") | dict.fromkeys(
     (78, *range(80, 95)),
-    "; ssl_exclude_verify_flags=VERIFY_X509_STRICT turns this check off (the default before "
-    "Python 3.13)",
+    "; ssl_exclude_verify_flags=VERIFY_X509_STRICT turns this check off",
 )
 _CLOSE_CAUSES = {
     openssl.CLOSED: "connection closed by the server",
