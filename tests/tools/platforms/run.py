@@ -162,7 +162,7 @@ def musl():
     tree = toolchains.musl_python()
     path = build("musl", [compiler], "-shared", f"-I{tree}", f"-I{tree}/Include")
     # gevent needs zope.interface, which has no wheel for musl, but works without its C module.
-    others = dependencies("musllinux_1_2_x86_64.manylinux2014_x86_64", "3.11", *TLS_PACKAGES)
+    others = dependencies("musllinux_1_2_x86_64.manylinux2014_x86_64", *TLS_PACKAGES)
     python, env = tree / "python", {"PYTHONPATH": f"{path}:{others}"}
     main_paths(python, "-c", WITHOUT_SSL, **env)
     # musl holds a mutex of its own while it runs fork handlers.
@@ -215,20 +215,20 @@ def aarch64():
     qemu = (need("qemu-aarch64", remedy), "-L", libraries)
     prefix = foreign_python("linux-aarch64")
     compiler = [*ZIG, "aarch64-linux-gnu.2.34"]
-    path = build("aarch64", compiler, "-shared", f"-I{prefix}/include/python3.12")
-    others = dependencies("manylinux2014_aarch64", "3.12")
-    return main_paths(*qemu, prefix / "bin" / "python3.12", PYTHONPATH=f"{path}:{others}")
+    path = build("aarch64", compiler, "-shared", f"-I{prefix}/include/python3.14")
+    others = dependencies("manylinux2014_aarch64")
+    return main_paths(*qemu, prefix / "bin" / "python3.14", PYTHONPATH=f"{path}:{others}")
 
 
 def windows():
     remedy = "apt install wine wine64 gcc-mingw-w64-x86-64-win32"
     wine, compiler = need("wine", remedy), need("x86_64-w64-mingw32-gcc", remedy)
     prefix = foreign_python("win-64")
-    libraries = (prefix / "python312.dll", "-lws2_32", "-lbcrypt")
+    libraries = (prefix / "python314.dll", "-lws2_32", "-lbcrypt")
     flags = ("-shared", "-DMS_WIN64=", f"-I{prefix}/include")
     path = build("windows", [compiler], *flags, *libraries, suffix=".pyd")
     env = {
-        "PYTHONPATH": f"{path};{dependencies('win_amd64', '3.12')}",
+        "PYTHONPATH": f"{path};{dependencies('win_amd64')}",
         "WINEPREFIX": CACHE / "wine",
         "WINEDEBUG": "-all",
         "WINEDLLOVERRIDES": "mscoree,mshtml=",
@@ -256,7 +256,7 @@ def msvc_syntax():
 
 def macos():
     compiler = [*ZIG, "aarch64-macos.11.0"]
-    headers = foreign_python("osx-arm64") / "include" / "python3.12"
+    headers = foreign_python("osx-arm64") / "include" / "python3.14"
     path = build("macos", compiler, "-c", f"-I{headers}", suffix=".o")
     objects = list(path.rglob("*.o"))
     undefined = set()

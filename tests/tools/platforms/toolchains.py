@@ -40,13 +40,13 @@ MUSL_BUILDS = {
         "make lib/libc.so",
         'cp lib/libc.so "$PREFIX/lib/ld-musl-x86_64.so.1"',
     ],
-    ("python3.11", "bookworm"): [
-        # Disable multiarch detection, which would pick up glibc's headers and libraries.
+    ("python3.14", "forky"): [
+        # Disable multiarch detection, because musl-gcc reports glibc's triplet.
         "sed -i 's/MULTIARCH=$($CC --print-multiarch.*/MULTIARCH=/' configure",
-        "sed -i '/self.add_multiarch_paths()/d' setup.py",
         (
             './configure --with-openssl="$PREFIX" --with-pkg-config=no'
             " --without-ensurepip --disable-test-modules"
+            " --without-mimalloc"  # it needs kernel headers
             " --build=x86_64-linux-musl"  # for the module suffix of musllinux wheels
             ' LDFLAGS="$LDFLAGS -Wl,--dynamic-linker=$PREFIX/lib/ld-musl-x86_64.so.1"'
             # Use 1 MiB stacks, like Docker's Alpine images: Python overflows musl's 128 KiB.
@@ -59,7 +59,7 @@ MUSL_BUILDS = {
 
 
 class Missing(Exception):
-    """This machine lacks a program."""
+    """This machine lacks a program, or cannot download a source archive."""
 
 
 class Failed(Exception):
@@ -96,26 +96,28 @@ def conda(name, *arguments, package="python-3"):
     prefix = CACHE / name
     if not any(prefix.glob(f"conda-meta/{package}*.json")):
         need("micromamba", "see mamba.readthedocs.io")
-        run("micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge", *arguments)
+        create = "micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge"
+        # Packages for macOS ask for its version, which Linux cannot supply.
+        run(*create, *arguments, CONDA_OVERRIDE_OSX="11.0")
     return prefix
 
 
 def foreign_python(platform):
-    return conda(platform, "--platform", platform, "python=3.12")
+    return conda(f"{platform}-3.14", "--platform", platform, "python=3.14")
 
 
-def dependencies(tags, version, *more):
+def dependencies(tags, *more):
     """Install the pinned dependencies and `more` for another platform, and return their folder.
 
     Args:
         tags: the wheels' platform tags in order of preference, joined by dots.
     """
-    key = hashlib.sha256(repr((version, more, PINS.read_text())).encode()).hexdigest()[:8]
-    folder = CACHE / f"dependencies-{tags}-{key}"
+    key = hashlib.sha256(repr((more, PINS.read_text())).encode()).hexdigest()[:8]
+    folder = CACHE / f"dependencies-3.14-{tags}-{key}"
     if not folder.exists():
         platforms = [f"--platform={tag}" for tag in tags.split(".")]
-        target = ("--target", folder, *platforms, "--python-version", version)
-        wheels = ("--only-binary=:all:", "hiredis", "redis", "async-timeout", *more)
+        target = ("--target", folder, *platforms, "--python-version", "3.14")
+        wheels = ("--only-binary=:all:", "hiredis", "redis", *more)
         run(sys.executable, *PIP_INSTALL, "-c", PINS.as_uri(), *target, *wheels)
     return folder
 
@@ -147,25 +149,34 @@ def musl_python():
         for command in commands:
             run("sh", "-c", command, cwd=tree, MAKEFLAGS=f"-j{os.cpu_count()}", **env)
         stamp.write_text(recipe)
-    return folder / "python3.11"
+    return folder / "python3.14"
 
 
 def ssl_source():
-    """The path of `_ssl.c`, for a new `_ssl` in this interpreter."""
-    if sys.version_info[:2] != (3, 11) or "_ssl" in sys.builtin_module_names:
-        raise Missing("needs CPython 3.11 with `_ssl` as a shared module, such as Debian's")
-    folder = CACHE / "python3.11"
+    """The path of `_ssl.c`, for a new `_ssl` in CPython 3.14.
+
+    It is that of 3.13, the newest CPython in a stable Debian release, adapted to 3.14.
+    """
+    if sys.version_info[:2] != (3, 14):
+        raise Missing("needs CPython 3.14")
+    folder = CACHE / "ssl-source"
     source = folder / "Modules" / "_ssl.c"
     if not source.exists():
         folder.mkdir(parents=True, exist_ok=True)
-        archive = debian_source("python3.11", "bookworm")
+        archive = debian_source("python3.13", "trixie")
         run("tar", "xf", archive, "--strip-components=1", "--wildcards", "*/Modules", cwd=folder)
+        # In 3.14, `_PyArg_UnpackKeywords` has one more parameter, and `ssl` imports `HAS_PHA`.
+        wrappers = folder.glob("Modules/**/clinic/*.h")
+        run("sed", "-i", "/_PyArg_UnpackKeywords(/s/, argsbuf)/, 0&/", *wrappers)
+        run("sed", "-i", '/addbool(m, "HAS_PSK"/a addbool(m, "HAS_PHA", 1);', source)
     return source
 
 
 def ssl_module(version):
     """A folder with an `_ssl` for this interpreter that loads conda-forge's OpenSSL `version`."""
-    original = ssl_source()
+    if "_ssl" in sys.builtin_module_names:
+        raise Missing("needs a CPython with `_ssl` as a shared module, such as conda-forge's")
+    original, headers = ssl_source(), sysconfig.get_path("include")
     prefix = conda(f"openssl-{version}", f"openssl={version}", package="openssl")
     folder = prefix / "python"
     folder.mkdir(exist_ok=True)
@@ -179,45 +190,46 @@ def ssl_module(version):
     run(
         *("cc", "-shared", "-fPIC", source, "-o", folder / "_ssl.so"),
         *(f"-DOPENSSL_NO_{name}=" for name in removed),
-        *(f"-I{prefix}/include", f"-I{sysconfig.get_path('include')}", f"-I{original.parent}"),
+        *(f"-I{prefix}/include", f"-I{headers}", f"-I{headers}/internal", f"-I{original.parent}"),
         *(f"-L{prefix}/lib", f"-Wl,-rpath,{prefix}/lib", "-lssl", "-lcrypto"),
     )
     return folder
 
 
 def python_like_uvs():
-    """This interpreter, linked anew like uv's: `_ssl` is built in, and its OpenSSL is not exported.
+    """conda-forge's CPython, linked anew like uv's: `_ssl` is built in, and OpenSSL is hidden.
 
     It is in a virtual environment that has the packages of this one.
     """
-    source, setting = ssl_source(), sysconfig.get_config_var
-    parts, headers = Path(setting("LIBPL")), setting("INCLUDEPY")
-    if not (parts / setting("LIBRARY")).exists():
-        raise Missing("needs a CPython with a static libpython, such as Debian's or pyenv's")
+    source = ssl_source()
+    prefix = conda("python-static", "libpython-static=3.14", package="libpython-static-3.14")
+    parts = prefix / "lib" / "python3.14" / "config-3.14-x86_64-linux-gnu"
+    headers = prefix / "include" / "python3.14"
     openssl = conda("openssl-static", "libopenssl-static=3.5", package="libopenssl-static")
     folder = CACHE / "uv"
     shutil.rmtree(folder, ignore_errors=True)
     objects, python = folder / "objects", folder / "bin" / "python"
     objects.mkdir(parents=True)
     python.parent.mkdir()
-    shutil.copy(Path(sys.prefix, "pyvenv.cfg"), folder)
+    (folder / "pyvenv.cfg").write_text(f"home = {prefix}/bin\ninclude-system-site-packages = false")
     (folder / "lib").symlink_to(Path(sys.prefix, "lib"))
     # `--exclude-libs` hides the symbols of every archive, so Python's own is unpacked.
-    run("ar", "x", parts / setting("LIBRARY"), cwd=objects)
+    run("ar", "x", prefix / "lib" / "libpython3.14.a", cwd=objects)
     table = (parts / "config.c").read_text()
     table = table.replace("/* -- ADDMODULE MARKER 1 -- */", "PyObject *PyInit__ssl(void);")
     table = table.replace("/* -- ADDMODULE MARKER 2 -- */", '{"_ssl", PyInit__ssl},')
-    (objects / "config.c").write_text(table)
+    # conda-forge compiles for glibc 2.17, which has this empty function. Later ones lack it.
+    (objects / "config.c").write_text(table + "void __warn_memset_zero_len(void) {}\n")
     run(
-        *("cc", "-c", "-O2", "-DNDEBUG", "-DPy_BUILD_CORE_BUILTIN", "config.c", source),
+        *("cc", "-c", "-O2", "-DNDEBUG", "config.c", source),
         *(f"-I{openssl}/include", f"-I{headers}", f"-I{headers}/internal"),
         cwd=objects,
     )
     run(
-        *("cc", "-no-pie", "-rdynamic", "-Wl,--exclude-libs,ALL", "-Wl,--strip-debug"),
+        *("cc", "-fno-lto", "-no-pie", "-rdynamic", "-Wl,--exclude-libs,ALL", "-Wl,--strip-debug"),
+        "-Wl,--no-relax",  # ld 2.40 would turn some `push` instructions of these objects into calls
         *(parts / "python.o", *sorted(objects.glob("*.o")), "-o", python),
-        *(openssl / "lib" / "libssl.a", openssl / "lib" / "libcrypto.a"),
-        *(setting("MODLIBS") + " " + setting("SYSLIBS")).split(),
+        *(openssl / "lib" / "libssl.a", openssl / "lib" / "libcrypto.a", "-lm"),
     )
     shutil.rmtree(objects)
     return python
@@ -241,5 +253,9 @@ def debian_source(package, release):
         f"-oDir::Cache={folder}",
     )
     run(*apt, "update")
-    run(*apt, "source", "--download-only", package, cwd=folder)
+    try:
+        run(*apt, "source", "--download-only", package, cwd=folder)
+    except Failed as error:
+        print(error, file=sys.stderr)
+        raise Missing(f"needs a Debian mirror with the source of {package} in {release}") from None
     return next(folder.glob(f"{package}_*.orig.tar.*[z2]"))  # gz, xz or bz2, but no signature
