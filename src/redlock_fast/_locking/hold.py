@@ -168,7 +168,7 @@ class Hold:
 
     def notify_on_end(self, wait: Wait) -> None:
         """Notify `wait` when the lock ends or its deadline is lowered, until `stop_notifying`."""
-        end_waits = [wait]  # allocate before reading the list: an allocation may switch threads
+        end_waits = [wait]
         end_waits += self.end_waits or ()
         self.end_waits = end_waits
 

@@ -60,9 +60,8 @@ class HoldIndex:
             self.holds[hold.key] = hold
 
     def _add_other(self, hold: Hold) -> None:
-        empty: dict[Hold, None] = {}  # allocate before the check: that may switch threads
         if hold.state is HELD:
-            self.others.setdefault(hold.key, empty)[hold] = None
+            self.others.setdefault(hold.key, {})[hold] = None
 
     def vacate(self, hold: Hold) -> bool:
         """Remove a lock or attempt from `holds`. Returns whether it was there."""

@@ -1,8 +1,8 @@
 """The log of steps, which is on while the logger `redlock_fast.steps` itself has the level DEBUG.
 
 A step is noted as `if is_on(): note(text)`. That only appends to the process's buffer, and runs no
-Python code, so the owner of a client's lock may do it. It allocates, so it comes after the last
-change of an atomic section. Only `write` calls the handlers; see `_drivers/step_writer.py`.
+Python code, so the owner of a client's lock may do it. It comes after the last change of an
+atomic section. Only `write` calls the handlers; see `_drivers/step_writer.py`.
 
 `repr`, `str` and the formatting of a Python int run signal handlers. Where no exception may arise,
 build the text only from strings, floats, C integers and direct calls of `__repr__`.
@@ -119,7 +119,7 @@ cdef _add(tuple call, str text):
     if _listener is not None:
         _listener(text)
     elif not _muted.get():
-        step = (PyTime_TimeRaw(), call, text)   # first, since an allocation may switch threads
+        step = (PyTime_TimeRaw(), call, text)
         if len(_steps) < MAX_STEPS:
             _steps.append(step)
         else:

@@ -5,7 +5,7 @@ from redlock_fast._locking.waiting.wait_queue cimport WaitQueue
 
 cdef int64_t FOREVER
 
-# A C call allocates nothing, so it cannot allow a thread switch.
+# A C call cannot allow a thread switch.
 cpdef choose_locally(Contender caller, WaitQueue queue, int64_t now)
 cpdef choose_behind(Contender caller, WaitQueue queue, int64_t now)
 cpdef choose_at_head(Contender caller, WaitQueue queue, bint uses_queue, bint is_held, int64_t now)

@@ -49,7 +49,6 @@ cdef class Replies:
         self.kind = ""
         self.text = ""
         self._lines = bytearray()
-        # Made once: a new container could start a garbage collection under the client's lock.
         self._feed_arguments = (self._lines,)
         self._renew()
 
