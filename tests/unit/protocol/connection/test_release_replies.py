@@ -122,6 +122,15 @@ def test_a_repeated_delete_that_finds_no_key_proves_no_loss_if_the_first_may_hav
     receive(engine, 0, MISSING, T0)
     assert not round.pending()
     assert (round.has_lost_reply(), round.was_absent()) == (may_have_run, not may_have_run)
+    assert round.may_have_deleted() == may_have_run
+
+
+@pytest.mark.parametrize(("reply", "has_deleted"), [(OURS, True), (MISSING, False)])
+def test_a_delete_may_have_run_as_soon_as_it_is_in_flight(reply, has_deleted):
+    round = start(engine := ready_engine())
+    assert round.may_have_deleted()
+    receive(engine, 0, reply, T0)
+    assert round.may_have_deleted() == has_deleted
 
 
 @pytest.mark.parametrize(("single_reply", "combines"), [(MISSING, True), (OURS, False)])
