@@ -6,6 +6,7 @@ whatever the page writes before that name stays.
 
 import http.client
 import re
+import shlex
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -116,7 +117,7 @@ def test_the_cron_line_runs_its_job_once_with_its_own_settings_file(site):
     path, line = re.search(r"(?m)^REDLOCK_CONFIG=(.*)\n0 3 \* \* \* +(.*)", page).groups()
     settings = re.search(r"(?s)```toml\n([^`]*rediss://locks.*?)```", page)[1]
     client.follow(("file", path, settings))
-    line = edited(line, "/opt/locks/bin", str(Path(sys.executable).parent))
+    line = edited(line, "/opt/locks/bin", shlex.quote(str(Path(sys.executable).parent)))
     line = edited(line, "/usr/local/bin/backup", "echo ran")
     command = f"env -i PATH=/usr/bin:/bin REDLOCK_CONFIG={path} {line} 2>&1"
     ends = [client.run(command) for _ in range(2)]
