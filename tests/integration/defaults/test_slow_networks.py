@@ -105,7 +105,7 @@ async def by_token(facade, program):
     client, name, call = program.closing(facade.Redlock(program.urls)), program.name, program.call
     lock = await call(client.acquire, name, TTL_MS)
     token = await call(lock.detach)
-    assert await call(client.adopt, name, token, TTL_MS)
+    assert await call(client._adopt, name, token, TTL_MS)
     assert await call(client.release_token, name, token)
 
 

@@ -18,7 +18,7 @@ def test_a_delayed_extension_cannot_shorten_an_adopted_lock(client, masters, mak
     assert lock.token == token
     all_have(masters, "a", token)
     assert all(0 < pttl <= 5000 for pttl in pttls_of(masters, "a"))
-    adopted = make_client(masters).adopt("a", token, HOUR)
+    adopted = make_client(masters)._adopt("a", token, HOUR)
     for master in masters:
         assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
     assert adopted.release()
@@ -64,7 +64,7 @@ def test_detach_replaces_a_known_token_if_an_extension_was_lost(
     lock = client.acquire("a", 5000)
     old = lock.token
     if is_adopted:
-        lock = client.adopt("a", lock.detach(), 5000)
+        lock = client._adopt("a", lock.detach(), 5000)
     assert lock.extend()
 
     def lose_once(data):
@@ -74,7 +74,7 @@ def test_detach_replaces_a_known_token_if_an_extension_was_lost(
     master.command("ACL", "SETUSER", "default", "-client")  # as behind a proxy: no CLIENT KILL
     proxy.up.change = lose_once
     assert lock.extend()
-    adopted = make_client([master]).adopt("a", lock.detach(), HOUR)
+    adopted = make_client([master])._adopt("a", lock.detach(), HOUR)
     assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
     assert master.command("PTTL", "a") > 5000
     assert adopted.release()

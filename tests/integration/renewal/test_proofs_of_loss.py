@@ -15,7 +15,7 @@ def take(api, client, source, ttl=HOUR):
         return api.call(client.acquire_many, ["job"], ttl)[0]
     lock = api.call(client.acquire, "job", ttl, wait=0)
     if source == "adopt":
-        return api.call(client.adopt, "job", api.call(lock.detach), ttl)
+        return api.call(client._adopt, "job", api.call(lock.detach), ttl)
     return lock
 
 
@@ -35,7 +35,7 @@ def test_a_new_grant_to_the_same_client_ends_the_earlier_lock(api, masters, firs
     vacate(masters, "job")
     if second == "adopt":
         token = api.call(take(api, api.client(masters), "acquire").detach)
-        later = api.call(client.adopt, "job", token, HOUR)
+        later = api.call(client._adopt, "job", token, HOUR)
     else:
         later = take(api, client, second)
     assert (earlier.lost, later.held) == (True, True)
@@ -87,7 +87,7 @@ def test_release_token_ends_a_lock_beside_an_expired_one_of_its_name(api, master
 def test_release_token_ends_both_locks_if_a_client_has_adopted_its_own(api, masters):
     client = api.client(masters)
     lock = take(api, client, "acquire")
-    adopted = api.call(client.adopt, "job", lock.token, HOUR)
+    adopted = api.call(client._adopt, "job", lock.token, HOUR)
     assert (lock.held, adopted.held) == (True, True)
     assert api.call(client.release_token, "job", lock.token)
     assert (lock.lost, adopted.lost) == (True, True)

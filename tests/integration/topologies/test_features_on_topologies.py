@@ -87,7 +87,7 @@ def test_detach_and_adopt_transfer_a_lock_on_each_topology(topology, api):
     giver, taker = api.client([topology]), api.client([topology])
     lock = api.call(giver.acquire, "res", HOUR)
     assert api.call(lock.extend)
-    adopted = api.call(taker.adopt, "res", api.call(lock.detach), HOUR)
+    adopted = api.call(taker._adopt, "res", api.call(lock.detach), HOUR)
     assert not api.call(giver.acquire, "res", HOUR, wait=0)
     assert api.call(adopted.release)
     eventually(lambda: are_clean(topology.nodes))

@@ -48,7 +48,7 @@ def test_the_advice_in_the_pickling_error_transfers_the_lock_to_one_holder(api, 
     first = api.call(api.client([server]).acquire, "res", HOUR)
     with pytest.raises(TypeError, match=r"detach\(\).*adopt\(\)"):
         pickle.dumps(first)
-    second = api.call(api.client([server]).adopt, "res", api.call(first.detach), HOUR)
+    second = api.call(api.client([server])._adopt, "res", api.call(first.detach), HOUR)
     assert not api.call(first.release)
     assert server.command("GET", "res").decode() == second.token
 

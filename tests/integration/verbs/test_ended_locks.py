@@ -22,7 +22,7 @@ def assert_powerless(api, masters, client, old, new):
     assert token == old.token != new.token
     assert len(bytes.fromhex(token)) == 20
     for each in client, api.client(masters):
-        assert api.call(each.adopt, name, token, 1000) is None
+        assert api.call(each._adopt, name, token, 1000) is None
         assert not api.call(each.release_token, name, token)
     assert not api.call(old.extend, 1000)
     assert api.call(client.extend_many, [old], 1000) == [False]
@@ -68,7 +68,7 @@ def test_a_released_expired_lost_or_detached_lock_cannot_affect_the_next_holder(
     if how == "token read":
         assert old.token
     elif how == "adopted":
-        holder = api.call(client.adopt, "job", api.call(old.detach), HOUR)
+        holder = api.call(client._adopt, "job", api.call(old.detach), HOUR)
 
     def end():
         if how == "batch":
