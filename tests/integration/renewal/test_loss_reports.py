@@ -174,19 +174,17 @@ def test_a_loss_cancels_an_inner_task_group_and_raises_lock_lost(run, masters, c
     assert losses(caplog) == [logging.WARNING]
 
 
-def test_a_loss_after_an_inner_task_group_has_failed_raises_lock_lost(run, masters):
-    # Before Python 3.13, a failed TaskGroup leaves its parent task's `cancelling()` count too high.
-    # The block must not take that for a cancellation from outside, which would hide the LockLost.
-    async def fail():
-        raise KeyError
-
+def test_a_loss_after_a_swallowed_cancellation_raises_lock_lost(run, masters):
+    # The task's `cancelling()` count stays raised. The block must not take that for a cancellation
+    # from outside, which would hide the LockLost.
     async def main():
         async with ready(masters) as client:
             with pytest.raises(LockLost):
                 async with client.lock("job", TTL) as lock:
-                    with contextlib.suppress(ExceptionGroup):
-                        async with asyncio.TaskGroup() as group:
-                            group.create_task(fail())
+                    asyncio.current_task().cancel()
+                    with contextlib.suppress(asyncio.CancelledError):
+                        await asyncio.Future()
+                    assert asyncio.current_task().cancelling() == 1
                     lose(masters, lock)
                     await asyncio.Future()
 
