@@ -15,7 +15,7 @@ cdef class BaseClient(ClientLifecycle):
 
     @cython.locals(waits=int64_t, ms=int64_t, limit=int64_t, last=Request)
     cdef Request _request(self, ttl, wait, bint renew, max_hold, bint fence, bint fair)
-    cdef int64_t _new_ttl_ms(self, ttl) except -1
+    cdef int64_t _new_ttl_ms(self, ttl, int64_t own_ms) except -1
 
     @cython.locals(own=BaseLock)
     cdef _plan_extend(self, object lock, ttl)

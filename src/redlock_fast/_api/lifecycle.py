@@ -12,7 +12,7 @@ from typing import Any, Self, SupportsIndex
 from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._api.lock import BaseLock
-from redlock_fast._api.signatures import CONSTRUCTOR
+from redlock_fast._api.signatures import CONSTRUCTOR, UNSET
 from redlock_fast._api.worker_exit import watch_worker_exit
 from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_masters
 from redlock_fast._locking import batch
@@ -73,7 +73,7 @@ class ClientLifecycle:
 
     def __init__(
         self,
-        masters: MasterSpec | Sequence[MasterSpec],
+        masters: MasterSpec | Sequence[MasterSpec] = UNSET,
         *,
         retries: SupportsIndex = 3,
         retry_delay: Milliseconds = 200,
@@ -88,6 +88,8 @@ class ClientLifecycle:
         owner: bool | str | None = False,
         prefix: str | bytes = "",
     ) -> None:
+        if masters is UNSET:
+            raise TypeError('the argument masters is missing: write Redlock("redis://HOST:6379")')
         self._options = parse_masters(masters)
         timeouts = _timeouts(master_timeout, connect_timeout)
         self._timeouts = (

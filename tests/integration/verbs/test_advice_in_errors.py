@@ -22,10 +22,10 @@ def test_the_advice_for_a_context_used_as_a_bool_skips_the_work_if_the_lock_is_h
 ):
     client = make_client([server])
     occupy([server], "res")
-    with pytest.warns(RuntimeWarning, match="always true") as caught:
+    with pytest.raises(TypeError) as caught:
         bool(client.try_lock("res"))
-    advised = re.findall("`(.*?)`", str(caught[0].message))
-    assert advised == ["with", "async with", "as lock", "if lock:"]
+    advised = re.findall("`(.*?)`", str(caught.value))
+    assert advised == ["with client.try_lock(name) as lock:", "if lock:"]
     with client.try_lock("res") as lock:
         assert not lock
 
@@ -69,10 +69,11 @@ def test_the_lambda_advised_for_a_name_with_braces_locks_the_intended_name(
         return server.command("KEYS", "*")
 
     client = make_client([server])
-    with pytest.warns(RuntimeWarning, match="not filled in") as caught:
+    with pytest.raises(ValueError, match="not filled in") as caught:
         client.lock(name)(ship)
-    advised = str(caught[0].message).split("`")[1].replace("...", "a:")
-    assert client.lock(eval(advised))(ship)(order) == [b"a:17"]
+    filled, fixed = str(caught.value).replace("...", "a:").split("`")[1::2]
+    assert client.lock(eval(filled))(ship)(order) == [b"a:17"]
+    assert client.lock(eval(fixed))(ship)(order) == [name.encode()]
 
 
 def test_the_advice_for_reentering_a_semaphore_context_acquires_a_second_permit(

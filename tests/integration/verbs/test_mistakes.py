@@ -3,11 +3,11 @@
 import asyncio
 import dataclasses
 import warnings
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 
 import pytest
 from support.facades import Tasks, Threads
-from support.helpers import HOUR, closed_port, eventually, occupy, run_script, vacate
+from support.helpers import HOUR, closed_port, eventually, ms, occupy, run_script, vacate
 
 from redlock_fast import NoQuorum, NotAcquired
 
@@ -36,9 +36,29 @@ def warnings_of(api, source, **names):
 
 
 @every_kind
-def test_a_context_warns_only_if_it_is_used_as_a_bool_and_never_entered(api, masters, make):
-    names = {"client": api.client(masters), "make": make}
-    assert "always true" in warnings_of(api, "assert make(client)", **names)
+@pytest.mark.parametrize(
+    "test",
+    ["if {}: ran()", "if not {}: ran()", "while {}: ran()", "assert {}", "bool({})"],
+)
+def test_a_truth_test_of_a_context_that_nothing_can_enter_raises(api, masters, make, test):
+    names = {"client": api.client(masters, connect=False), "make": make, "ran": pytest.fail}
+    with pytest.raises(TypeError, match=r"with client.try_lock\(name\) as lock:"):
+        warnings_of(api, test.format("make(client)"), **names)
+
+
+@pytest.mark.parametrize("source", ["lock = {}\n if lock: ran()", "if lock := {}: ran()"])
+def test_any_truth_test_of_try_lock_raises(api, masters, source):
+    with pytest.raises(TypeError, match="neither true nor false"):
+        source = source.format("client.try_lock('res')")
+        warnings_of(api, source, client=api.client(masters), ran=pytest.fail)
+
+
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "try"])
+def test_a_kept_context_warns_only_if_it_is_used_as_a_bool_and_never_entered(api, masters, kind):
+    names = {"client": api.client(masters), "make": KINDS[kind]}
+    assert "always true" in warnings_of(
+        api, "each = make(client)\n assert each\n del each", **names
+    )
     for correct in (
         "for each in [make(client), make(client)]: break",
         "async with make(client) or None: pass",
@@ -86,13 +106,38 @@ def test_a_try_lock_block_runs_if_it_can_check_or_has_the_lock(api, masters, sou
 
 
 @every_kind
-def test_braces_in_a_decorators_name_warn_if_they_name_a_parameter(api, masters, make):
+def test_braces_in_a_decorators_name_raise_if_they_name_a_parameter(api, masters, make):
     names = {"client": api.client(masters), "make": make}
     source = "@make(client, {!r})\n async def ship(order): pass"
     for name in "a:{order}", b"{order.id}", "{order:05d}", "{tag}{order[0]}":
-        assert "lambda order:" in warnings_of(api, source.format(name), **names)
+        with pytest.raises(ValueError, match="lambda order:"):
+            warnings_of(api, source.format(name), **names)
     for name in "{orders}:order", "{order:17}":
         assert not warnings_of(api, source.format(name), **names)
+
+
+def test_the_error_for_a_missing_or_misplaced_argument_names_it(api, masters):
+    client = api.client(masters)
+    with pytest.raises(TypeError, match="the argument masters is missing"):
+        api.module.Redlock()
+    with pytest.raises(TypeError, match="the argument ttl is missing"):
+        api.call(client.acquire, "res")
+    with pytest.raises(TypeError, match="the argument ttl is missing"):
+        api.call(client.acquire_many, ["res"])
+    with pytest.raises(TypeError, match=r"try_lock\(name, min_hold="):
+        client.lock("res", min_hold=60_000)
+
+
+def test_a_lock_can_be_extended_by_its_own_ttl_however_short_that_is(api, masters):
+    client = api.client(masters)
+    for ttl in 999, 99:
+        lock = api.call(client.acquire, f"res:{ttl}", ms(ttl), wait=HOUR)
+        with suppress(NoQuorum):  # a stall can outlast such a ttl
+            api.call(lock.extend, lock.ttl)
+            api.call(client.extend_many, [lock], lock.ttl)
+        assert lock.ttl == ttl
+    with pytest.raises(ValueError, match="write 98_000"):
+        api.call(lock.extend, 98)
 
 
 @every_kind
