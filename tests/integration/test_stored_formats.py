@@ -5,6 +5,7 @@ the package's constants fails these tests. Never edit one: add a format, and mig
 """
 
 import math
+import re
 
 import pytest
 import redis
@@ -153,3 +154,18 @@ def test_format_3_prefix_and_owner_in_the_settings_file(cli, server, stored):  #
     file = 'prefix = "app:"\nowner = "cron"'
     status, found, _ = cli([server.url], "status", "job", "--json", file=file)
     assert (status, found["key"]) == (0, "app:job")
+
+
+@pytest.mark.parametrize("owner", [None, "web"])
+def test_format_4_a_finished_job_has_a_mark_after_its_label(api, server, stored, owner):
+    label = "since=1767225600000" + (f" owner={owner}" if owner else "")
+    stored.set("job", f"{TOKEN} {label} finished=1767225601000", px=2 * HOUR)
+    client = api.client([server], owner=owner)
+    holder = api.call(client.holder, "job")
+    assert (holder.owner, holder.finished.isoformat()) == (owner, "2026-01-01T00:00:01+00:00")
+    context = client.try_lock("job", wait=HOUR, min_hold=2 * HOUR)
+    assert api.call(api.decorated, context, pytest.fail) is None
+    assert api.call(client.release_token, "job", TOKEN)
+    api.call(api.decorated, context, list)
+    written = r"[0-9a-f]{40} since=\d{13}" + (" owner=web" if owner else "") + r" finished=\d{13}"
+    assert re.fullmatch(written, stored.get("job"))
