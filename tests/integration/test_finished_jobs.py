@@ -4,12 +4,14 @@ import itertools
 import logging
 import sys
 import threading
+import time
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from support.command_line import cli  # noqa: F401
-from support.helpers import HOUR, are_clean, eventually
+from support.facades import Tasks
+from support.helpers import HOUR, are_clean, calls_of, eventually
 
 from redlock_fast import Redlock
 
@@ -65,11 +67,33 @@ def test_one_of_the_waiting_callers_takes_over_a_failed_job(api, masters):
     assert [future.result(20) for future in waiting].count("ran") == 1
 
 
-def test_a_finished_key_that_expires_within_the_wait_is_waited_for(api, masters):
+@pytest.mark.parametrize("acl", ["+pttl", "-pttl"])
+def test_a_finished_key_that_expires_within_the_wait_is_waited_for(api, masters, acl):
     """It may be the key of the last period, if `min_hold` is the job's whole period."""
-    client = api.client(masters)
-    assert job(api, client, min_hold=timedelta(milliseconds=700), wait=0).result(20) == "ran"
-    assert job(api, client).result(20) == "ran"
+    for master in masters:
+        master.command("ACL", "SETUSER", "jobs", "on", ">secret", "~*", "&*", "+@all", acl)
+    client = api.client([url.replace("//", "//jobs:secret@") for url in masters.urls])
+    period = {"min_hold": timedelta(milliseconds=700), "wait": 650}
+    assert job(api, client, **period).result(20) == "ran"
+    time.sleep(0.2)
+    assert job(api, client, **period).result(20) == "ran"
+
+
+def test_the_waiting_callers_of_one_client_share_their_queries(masters):
+    def queries():
+        return calls_of(masters[0]).get("pttl", 0)
+
+    with Tasks() as api:
+        block = api.block(api.client(masters).try_lock("job", **ONCE))
+        assert block.lock
+        client = api.client(masters)
+        waiting = [job(api, client) for _ in range(100)]
+        eventually(lambda: queries() >= 100)
+        before = queries()
+        time.sleep(1)  # each caller alone would ask about ten times
+        assert queries() - before < 300
+        block.leave()
+        assert [future.result(20) for future in waiting] == [None] * 100
 
 
 def test_a_replica_that_lacks_the_key_proves_no_loss(api, make_local_masters):
