@@ -22,6 +22,7 @@ cdef class Hold:
     cdef readonly Round acquire_round, release_round
     cdef readonly Expiry expiry
     cdef public list end_waits
+    cdef public Hold claim
     cdef readonly int64_t process, ttl_ms, deadline_ns, granted_ns, validity_ns, fence
     cdef readonly int item, release_item
     cdef readonly uint32_t reached

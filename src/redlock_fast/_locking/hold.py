@@ -37,6 +37,8 @@ HELD: Final = State.HELD
 RELEASED: Final = State.RELEASED
 LOST: Final = State.LOST
 ABANDONED: Final = State.ABANDONED
+# Added to the key of an adopted lock to give that of its claim.
+CLAIM_SUFFIX: Final = b":adopter"
 
 
 class LockView:
@@ -91,6 +93,7 @@ class Hold:
         expiry: made when it is first tracked or extended.
         view_ref: its `LockView`, weakly referenced, so that renewal stops if the program drops it.
         end_waits: notified when the lock ends, or its deadline is lowered.
+        claim: the second lock of an `adopted_lock()` block. None once this lock is lost without it.
         context: the caller's `contextvars` context, if there is a tracer.
     """
 
@@ -116,6 +119,7 @@ class Hold:
     expiry: Expiry | None
     view_ref: Callable[[], LockView | None] | None
     end_waits: list[Wait] | None
+    claim: Hold | None
     context: Context | None
 
     def __repr__(self) -> str:

@@ -46,11 +46,13 @@ def test_a_connect_timeout_that_was_meant_as_seconds_is_named_with_its_unit(
 
 def test_the_advice_in_the_pickling_error_transfers_the_lock_to_one_holder(api, server):
     first = api.call(api.client([server]).acquire, "res", HOUR)
-    with pytest.raises(TypeError, match=r"detach\(\).*adopt\(\)"):
+    with pytest.raises(TypeError, match=r"detach\(\).*adopted_lock\(\)"):
         pickle.dumps(first)
-    second = api.call(api.client([server])._adopt, "res", api.call(first.detach), HOUR)
+    second = api.block(api.client([server]).adopted_lock("res", api.call(first.detach), HOUR))
+    assert second.lock.held
     assert not api.call(first.release)
-    assert server.command("GET", "res").decode() == second.token
+    assert server.command("GET", "res").decode() == api.get(second.lock, "token")
+    second.leave()
 
 
 @pytest.mark.parametrize(

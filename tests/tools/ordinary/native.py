@@ -11,6 +11,7 @@ import values as v
 from generate import BOOLS, Api, Made, scenario
 from trial import FENCED, LONG_RIVAL_S, expect, result
 
+import redlock_fast
 from redlock_fast import ClosedError, LockLost, NotAcquired
 
 TTL_S = 120  # the ttl of a lock that a scenario acquires only as setup
@@ -214,18 +215,27 @@ async def detach(t):
     expect(found == expected, True, "the agreement with the documented result")
 
 
-@scenario(FACADES, "Redlock.adopt", STATES)
+@scenario(FACADES, "Redlock.adopted_lock", STATES)
 async def adopt(t):
-    client, since = await subject(t), time.monotonic()
+    """A detached lock admits one adopter at a time, and a released one none."""
+
+    async def body():
+        entries.append(t.expect_ttl(t.keys, ttl, since))
+        duplicate = client.adopted_lock(t.keys[0], t.token, TTL_S * 1000, wait=0)
+        with suppress(NotAcquired):
+            await t.within(duplicate, lambda: expect("two adopters", "one"))
+
+    client, since, entries = await subject(t), time.monotonic(), []
     if t.held:
         t.token = await result(t.lock.detach())
-    ttl = t.seconds(t.arguments()["ttl"])
-    lock = await t.call(on=client)
-    expect(lock is not None, t.held)
-    if t.held:
-        t.expect_ttl(t.keys, ttl, since)
-        expect(await result(lock.release()), True)
-    await t.expect_free(t.keys)
+    given = t.arguments()
+    ttl = t.seconds(given["ttl"])
+    if t.seconds(given["max_hold"]) < ttl:
+        given["max_hold"] = given["ttl"]
+    with suppress(() if t.held else redlock_fast.LockEnded):  # an older build lacks the name
+        await t.within(t.start(on=client), body)
+    expect(len(entries), int(t.held), "the number of adopters")
+    await t.expect_free([*t.keys, v.encoded(t.keys[0]) + b":adopter"])
 
 
 @scenario(FACADES, "Redlock.start_renewal", long=("free",))

@@ -54,7 +54,8 @@ def verbs(client: Redlock) -> None:
     assert_type(client.extend_many(held), list[bool])
     assert_type(client.release_many(held, confirm=False), list[bool])
     assert_type(client.locked(b"name"), bool)
-    assert_type(client.adopt("name", b"0" * 40, 1000), Lock | None)
+    with client.adopted_lock("name", b"0" * 40, 1000) as adopted:
+        assert_type(adopted, Lock)
     assert_type(client.release_token("name", "0" * 40), bool)
     assert_type(client.stats(), dict[str, Any])
     client.connect()
@@ -143,7 +144,8 @@ async def coroutine_verbs(client: aio.Redlock) -> None:
     assert_type(await client.extend_many(held), list[bool])
     assert_type(await client.release_many(held), list[bool])
     assert_type(await client.locked(b"name"), bool)
-    assert_type(await client.adopt("name", b"0" * 40, 1000), aio.Lock | None)
+    async with client.adopted_lock("name", b"0" * 40, 1000) as adopted:
+        assert_type(adopted, aio.Lock)
     assert_type(await client.release_token("name", "0" * 40), bool)
     await client.connect()
     await client.aclose()

@@ -1,6 +1,6 @@
 """Decide what fails a trial, besides a crash or a hang.
 
-That is an undocumented error, two holders, or work that is repeated within its `min_hold`.
+That is an undocumented error, two holders or adopters, or work repeated within its `min_hold`.
 """
 
 import logging
@@ -92,11 +92,12 @@ class Holders:
 
     Attributes:
         latest: the latest lock of each name, by weak reference, so that callers can drop it.
+        adopters: the same for the locks of `adopted_lock`.
         kept_until: the time before which a `min_hold` keeps each name from being granted.
     """
 
     def __init__(self):
-        self.latest, self.kept_until = {}, {}
+        self.latest, self.adopters, self.kept_until = {}, {}, {}
 
     def succeeded(self, lock, began, min_hold):
         # Allow for clock drift, and for a hand-over, whose key is up to a tenth of its ttl older.
@@ -107,9 +108,16 @@ class Holders:
         until = self.kept_until.get(lock.resource, 0)
         if lock and time.monotonic() < until:
             fail(f"a repeat within min_hold: {lock!r}")
-        before = self.latest.get(lock.resource)
-        self.latest[lock.resource] = weakref.ref(lock)
-        other = before and before()
-        # Both were granted before this line. So if `lock` is held after `other` was, they overlap.
-        if other is not lock and other and lock and other:
-            fail(f"two holders: {lock!r} and {other!r}")
+        _follow(self.latest, lock, "holders")
+
+    def adopted(self, lock):
+        _follow(self.adopters, lock, "adopters")
+
+
+def _follow(latest, lock, what):
+    before = latest.get(lock.resource)
+    latest[lock.resource] = weakref.ref(lock)
+    other = before and before()
+    # Both were granted before this line. So if `lock` is held after `other` was, they overlap.
+    if other is not lock and other and lock and other:
+        fail(f"two {what}: {lock!r} and {other!r}")

@@ -63,7 +63,7 @@ VALUES = {
         "prefix": ("",),
         "resources": (names,),
         "locks": (locks,),
-        "token": (lambda c: c.detached_token(),),
+        "token": (lambda c: c.transfer()[1],),
         "limit": (1, 3),
         "wait": (None, 0, 0, 10, 50),
         "timeout": (0, 1, 20),
