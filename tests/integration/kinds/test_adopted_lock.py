@@ -7,6 +7,7 @@ import queue
 import random
 import signal
 import sys
+import time
 from ctypes import PyDLL
 
 import pytest
@@ -370,3 +371,22 @@ def test_it_excludes_the_second_lock_that_programs_for_older_releases_take_by_ha
     assert api.block(client.adopted_lock(NAME, token, HOUR)).lock.held
     with pytest.raises(NotAcquired):
         api.block(old.lock(f"{NAME}:adopter", wait=0)).leave()
+
+
+def test_an_adoption_whose_reply_is_read_too_late_leaves_the_key(run, server):
+    """By then the second lock has expired too, and another adopter may have extended the key."""
+
+    async def main():
+        async with redlock_fast.asyncio.Redlock(server.url) as client:
+            token = await (await client.acquire(NAME, HOUR)).detach()
+            entering = asyncio.create_task(client.adopted_lock(NAME, token, 1000).__aenter__())
+            while server.command("PTTL", NAME) > 1000:
+                await asyncio.sleep(0)
+            server.command("PEXPIRE", NAME, HOUR)
+            time.sleep(1.1)
+            with pytest.raises(NoQuorum):
+                await entering
+            async with client.adopted_lock(NAME, token, HOUR) as lock:
+                assert lock.held
+
+    run(main())

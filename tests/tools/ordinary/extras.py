@@ -37,7 +37,7 @@ COMPAT = module("compat", name=["aioredlock"], lock=[v.LOCK], fast=BOOLS, reason
 
 
 @scenario(RECORDS, "RedlockError ClosedError ConfigurationError LockLost NoQuorum NotAcquired")
-@scenario(RECORDS, "Report Holder")
+@scenario(RECORDS, "LockEnded Report Holder")
 @scenario(REDLOCK_PY, "Lock MultipleRedlockException")
 @scenario(POTTERY, "PrimitiveError QuorumIsImpossible QuorumNotAchieved TooManyExtensions")
 @scenario(POTTERY, "ExtendUnlockedLock PotteryError ReleaseUnlockedLock")
