@@ -15,12 +15,13 @@ import redis
 import valkey
 import values as v
 from generate import BOOLS, Api, Made, scenario
+from support import arguments
 from trial import expect, result
 
 STATES = "free", "held"
 LONG_STATES = *STATES, "expiring"
-WAITS = v.in_seconds(v.WAITS)
-TTLS_MS = (*v.TTLS, v.SHORT_TTL)
+WAITS = v.in_seconds(arguments.WAITS)
+TTLS_MS = (*arguments.TTLS, arguments.SHORT_TTL)
 TTLS = v.in_seconds(TTLS_MS)
 LONG_TTLS = v.in_seconds(v.LONG_TTLS)
 TTL_S = 30  # the ttl of a lock that a scenario acquires only as setup

@@ -1,6 +1,5 @@
 """Argument values and scenarios for the sync and the asyncio `Redlock`."""
 
-import enum
 import math
 import time
 from contextlib import suppress
@@ -8,31 +7,23 @@ from dataclasses import replace
 from datetime import timedelta
 
 import values as v
-from generate import BOOLS, Api, Made, scenario
+from generate import Api, Made, scenario
+from support.arguments import TYPES, values_for
 from trial import FENCED, LONG_RIVAL_S, expect, result
 
 import redlock_fast
 from redlock_fast import ClosedError, LockLost, NotAcquired
 
 TTL_S = 120  # the ttl of a lock that a scenario acquires only as setup
-TYPES = (timedelta(seconds=20), Made("IntEnum", lambda t: enum.IntEnum("Ms", {"A": 20_000}).A))
-TTLS = (*v.TTLS, *TYPES, timedelta(milliseconds=v.SHORT_TTL))
+OPTIONS = values_for("ordinary")
 
 
 def pair(t):
     return [t.name, f"{t.name}:2".encode()]
 
 
-VALUES = {
+VALUES = OPTIONS | {
     "masters": (v.URLS, v.DICTS, *v.CLIENTS, v.VALKEY, *map(v.single, (v.URLS, v.DICTS, v.VALKEY))),
-    "retries": (0, 1, 5),
-    "retry_delay": (0, 1, 300, timedelta(milliseconds=20)),
-    "clock_drift_factor": (0, 0.1),
-    "master_timeout": (None, 500, 90_000, *TYPES),
-    "connect_timeout": (None, 500, 90_000, *TYPES),
-    "max_ttl": (90_000, timedelta(hours=2)),
-    "owner": (*BOOLS, None, "zoë 1"),
-    "prefix": ("", "app:", b"app:"),
     "resource": v.NAMES,
     "resources": (
         Made("list", pair),
@@ -42,18 +33,9 @@ VALUES = {
     "lock": (v.LOCK,),
     "locks": (Made("list", lambda t: [t.lock]), Made("iterator", lambda t: iter([t.lock]))),
     "token": (Made("str", lambda t: t.token), Made("bytes", lambda t: t.token.encode())),
-    "limit": (1, 3, 70),
-    "ttl": TTLS,
-    "wait": (*v.WAITS, *TYPES, None, math.inf),
-    "timeout": (*v.WAITS, *TYPES, None),
-    "max_hold": (None, math.inf, 200_000, 5_000_000_000, timedelta(hours=2)),
-    "min_hold": (None, 30_000, 90_000, 5_000_000_000, *TYPES),
     "on_lost": (None, Made("function", lambda t: lambda lock, reason: t.losses.append(reason))),
-    "confirm": (None, *BOOLS),
-    **dict.fromkeys(("confirm_release", "quarantine", "fence_from_clock", "keep_gil"), BOOLS),
-    **dict.fromkeys(("renew", "fence", "fair", "reentrant", "cancel"), BOOLS),
     **{
-        f"{member}.ttl": (None, *TTLS)
+        f"{member}.ttl": (None, *OPTIONS["ttl"])
         for member in ("Redlock.extend", "Redlock.extend_many", "Lock.extend", "LockGroup.extend")
     },
 }

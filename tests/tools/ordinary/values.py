@@ -6,20 +6,6 @@ import importlib
 
 from generate import Made
 
-# Durations in ms, chosen to fall between the values at which the library's behaviour may change:
-#   5 ms          the shortest pause between attempts
-#   50 ms         a reply counts as overdue; a client's waiters must let other clients have a turn
-#   100 ms        a waiting thread checks for signals
-#   500, 600 ms   a server's silence counts as an outage; a waiter refreshes its queue entry
-#   1 s           a waiter polls
-#   2 s, 5 s      the reply timeouts of `Redlock` and of a drop-in
-#   10 s          the default ttl
-#   60 s          a wait is logged as long
-#   1 hour        the longest timer
-#   10**9, 2**32  C integers could overflow
-WAITS = (0, 1, 30, 70, 300, 700, 1500, 4500, 5500, 30_000, 90_000, 4_000_000, 5_000_000_000)
-TTLS = (30_000, 1000, 4500, 5500, 90_000, 4_000_000, 5_000_000_000)
-SHORT_TTL = 450
 # Long waits in ms for each lock state. Only the last wait of each tuple gets the lock, because a
 # rival client keeps it for 64 s if "held", and for 7 s if "expiring" (`trial.LONG_RIVAL_S`).
 LONG_WAITS = {"held": (1500, 5500, 11_000, 70_000), "expiring": (30_000,)}

@@ -61,6 +61,8 @@ def members(kind):
         if name[0] != "_"
         and (inspect.isroutine(each := getattr(kind, name)) or inspect.isdatadescriptor(each))
     ]
+    if "__call__" in names:  # a lock's context, whose truth test is an error
+        names.discard("__bool__")
     found += [name for name in ("__call__", "__repr__", "__bool__") if name in names]
     return found + ["with"] * bool(names & {"__enter__", "__aenter__"})
 

@@ -28,6 +28,9 @@ import signal
 import ssl
 import threading
 import warnings
+from pathlib import Path
+
+sys.path.insert(1, str(Path(__file__).parents[2]))
 
 import judge
 import redis.asyncio

@@ -3,10 +3,15 @@
 Every call passes every parameter. So no wait is unlimited, and no default names another server.
 """
 
-from datetime import timedelta
+from support.arguments import BOOLS, values_for
 
-BOOLS = False, True
-TTLS = 60, 300, 1000, 2000, 3000  # short enough for renewals and losses within a trial
+TTLS = (
+    60,
+    300,
+    1000,
+    2000,
+    3000,
+)  # for drop-ins; short enough for renewals and losses within a trial
 TTLS_S = tuple(ms / 1000 for ms in TTLS)
 WAITS_S = 0.001, 0.02, 0.1
 
@@ -50,32 +55,16 @@ VALUES = {
     **dict.fromkeys(("expected_token", "val"), ("mine",)),
     "lock": (lock,),
     "ttl": TTLS,
-    "native": {
+    "native": values_for("stress")
+    | {
         "masters": (urls,),
-        "retries": (0, 2),
-        "retry_delay": (1, 20),
-        "clock_drift_factor": (0.01,),
-        "master_timeout": (None, None, 30, 500),
-        "connect_timeout": (None, None, 300),
-        "quarantine": (quarantine,),
-        "max_ttl": (60_000,),
-        "owner": BOOLS,
-        "prefix": ("",),
         "resources": (names,),
         "locks": (locks,),
         "token": (lambda c: c.transfer()[1],),
-        "limit": (1, 3),
-        "wait": (None, 0, 0, 10, 50),
-        "timeout": (0, 1, 20),
-        "renew": (False, True, True),
-        "max_hold": (None, None, 3000),
-        # Short, because a key that stays keeps all other calls off its name.
-        "min_hold": (None, None, timedelta(milliseconds=100), timedelta(milliseconds=400)),
         "on_lost": (None, lambda c: c.world.on_lost),
+        # The trial decides whether its servers have a quarantine.
+        "quarantine": (quarantine,),
         "fence": (False, quarantine),
-        "confirm": (None, *BOOLS),
-        **dict.fromkeys(("confirm_release", "fence_from_clock", "keep_gil"), BOOLS),
-        **dict.fromkeys(("fair", "reentrant", "cancel"), BOOLS),
     },
     "redis_lock": {
         "redis": (server,),
