@@ -47,7 +47,7 @@ def write_programs(client):
     (construction,) = re.findall(r"(?m)^client = Redlock\(.*", app)
     service = edited(FILES["main.py"], r"(?m)^client = Redlock\(.*", f"import os; {construction}")
     work, place = "from work import work; work()", r"\.\.\.  # .*"
-    in_a_thread = "from work import work; await asyncio.to_thread(work)"
+    in_a_thread = "import asyncio; from work import work; await asyncio.to_thread(work)"
     files = {
         "work.py": WORK,
         "app.py": edited(edited(app, 'import"', 'report:0"'), place, work),
