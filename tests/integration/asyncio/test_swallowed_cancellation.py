@@ -6,7 +6,7 @@ import time
 
 import pytest
 from support.bridge import ready
-from support.helpers import SLACK_MS
+from support.helpers import HOUR, SLACK_MS
 
 from redlock_fast import LockLost
 from redlock_fast.testing import lose
@@ -90,7 +90,9 @@ def test_a_block_that_goes_on_is_cancelled_again_after_the_grace(run, masters, c
 
     async def main():
         async with ready(masters) as client:
+            token = await (await client.acquire("adopted", HOUR)).detach()
             times = await asyncio.gather(
+                trial(client.adopted_lock("adopted", token, HOUR), leader),
                 *[trial(client.lock(name), work) for name, work in SHAPES.items()],
                 *[trial(make(client, name), leader) for name, make in KINDS.items()],
                 seconds_until_lock_lost(client.lock("swallowed"), after_a_swallowed_cancellation),

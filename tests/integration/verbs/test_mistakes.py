@@ -124,6 +124,8 @@ def test_the_error_for_a_missing_or_misplaced_argument_names_it(api, masters):
         api.call(client.acquire, "res")
     with pytest.raises(TypeError, match="the argument ttl is missing"):
         api.call(client.acquire_many, ["res"])
+    with pytest.raises(TypeError, match="the argument ttl is missing"):
+        client.adopted_lock("res", "0" * 40)
     with pytest.raises(TypeError, match=r"try_lock\(name, min_hold="):
         client.lock("res", min_hold=60_000)
 
