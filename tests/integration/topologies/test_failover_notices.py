@@ -1,5 +1,7 @@
 """Clients subscribe to the Sentinels, and wait for a failover that those announce."""
 
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -9,7 +11,7 @@ import redis
 from support.fakes import CLOSE, SILENCE, resp
 from support.helpers import HOUR, descriptors, eventually, in_child, pair
 
-from redlock_fast import Redlock
+from redlock_fast import NoQuorum, Redlock
 from redlock_fast._io.lookups.subscription import CHANNELS
 from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.testing import LocalSentinel
@@ -155,6 +157,91 @@ def test_an_idle_holder_renews_and_extends_on_the_new_primary():
 
 @pytest.mark.extra
 @pytest.mark.timing
+def test_an_idle_holder_extends_a_lock_with_little_time_left_on_the_new_primary(api):
+    with LocalSentinel() as servers:
+        client = api.client([steady(servers).url])
+        lock = api.call(client.acquire, "res", 8000)
+        eventually(lambda: servers.nodes[1].keys() and subscribers(servers) == [1, 1, 1])
+        new = servers.failover()
+        time.sleep(max(api.call(lock.remaining) - 1500, 0) / 1000)
+        assert api.call(lock.extend, HOUR)
+        assert new.command("PTTL", "res") > 8000
+        api.close(client)
+
+
+def announce(sentinel, old, new):
+    """Make an imitation of Sentinel announce a promotion, and fall silent."""
+    eventually(lambda: sentinel.named("SUBSCRIBE"))
+    sentinel.primary = None
+    text = f"slave new 127.0.0.1 {new.port} @ locks 127.0.0.1 {old.port}"
+    sentinel.say(resp(["message", "+promoted-slave", text]))
+    time.sleep(0.05)  # a client checks for notices only every 5 ms
+
+
+@pytest.fixture
+def sentinel(masters, make_fake):
+    """An imitation of Sentinel that names its `primary`, and is silent while that is None."""
+
+    def answer(command, talk):
+        if command[0] == b"SUBSCRIBE":
+            return b"".join(resp(["subscribe", each, i + 1]) for i, each in enumerate(CHANNELS))
+        if fake.primary is None:
+            return SILENCE
+        epoch = str(1 if fake.primary is masters[0] else 2)
+        return {
+            b"MASTER": resp(["config-epoch", epoch, "num-other-sentinels", "2"]),
+            b"GET-MASTER-ADDR-BY-NAME": resp(["127.0.0.1", str(fake.primary.port)]),
+            b"clients": resp("connected_clients:1\r\nmaxclients:10000"),
+        }[command[1]]
+
+    fake = make_fake(answer)
+    fake.primary = masters[0]
+    return fake
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_no_call_succeeds_on_the_old_primary_while_lookups_hang(api, masters, sentinel):
+    old, new = masters[0], masters[1]
+    client = api.client([f"redis+sentinel://127.0.0.1:{sentinel.port}/locks"], retries=0)
+    extended, detached, given = (api.call(client.acquire, name, HOUR) for name in "abc")
+    token = api.call(given.detach)
+    assert api.call(detached.extend)  # so its detach has to replace the token
+    announce(sentinel, old, new)
+    calls = [
+        api.start(client.acquire, "res", HOUR, wait=0),
+        api.start(client.acquire_many, ["x", "y"], HOUR),
+        api.start(api.within, client.lock_all(["p", "q"], wait=0), list),
+        api.start(api.within, client.semaphore("permits", 2, wait=0), list),
+        api.start(api.within, client.read_lock("readers", wait=0), list),
+        api.start(extended.extend, 2 * HOUR),
+        api.start(detached.detach),
+        api.start(client._adopt, "c", token, 2 * HOUR),
+    ]
+    for call in calls:
+        with pytest.raises(NoQuorum, match="a failover is under way"):
+            call.result(10)
+    assert set(old.keys()) <= {b"a", b"b", b"c"}
+    assert all(old.command("PTTL", key) <= HOUR for key in "ac")
+    announce(sentinel, old, new)
+    sentinel.primary = new
+    assert api.call(client.acquire, "res", HOUR, wait=5000)
+    assert new.command("EXISTS", "res")
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_client_returns_to_the_old_primary_if_all_sentinels_stay_silent(api, masters, sentinel):
+    client = api.client([f"redis+sentinel://127.0.0.1:{sentinel.port}/locks"])
+    began = time.monotonic()
+    announce(sentinel, masters[0], masters[1])
+    assert api.call(client.acquire, "res", HOUR, wait=10_000)
+    assert 3 < time.monotonic() - began < 7
+    assert masters[0].command("EXISTS", "res")
+
+
+@pytest.mark.extra
+@pytest.mark.timing
 def test_other_masters_that_are_a_quorum_grant_without_the_old_primary(masters):
     with LocalSentinel() as servers, Redlock([steady(servers).url, *masters.urls[:2]]) as client:
         pair(client)
@@ -277,6 +364,45 @@ def test_a_drop_in_and_a_client_with_a_quarantine_do_not_subscribe(servers):
         assert not any(subscribers(servers))
     for sentinel in sentinels.sentinels:
         sentinel.close()
+
+
+@pytest.mark.linux("/proc/net/tcp")
+def test_each_subscription_has_tcp_keep_alive(servers):
+    with Redlock(servers.url) as client:
+        pair(client)
+        eventually(lambda: subscribers(servers) == [1, 1, 1])
+        ports = [f", {port})" for port in servers.sentinels.ports]
+        ours = {name for name, ends in descriptors().items() if any(port in ends for port in ports)}
+        with open("/proc/net/tcp") as table:
+            rows = [line.split() for line in table]
+        # The kernel shows its keep-alive timer as number 2, with the time left in 1/100 s.
+        timers = [row[5].split(":") for row in rows if f"socket:[{row[9]}]" in ours]
+        assert sum(kind == "02" and int(left, 16) <= 3000 for kind, left in timers) == 3
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_fork_pauses_the_query_to_a_slow_sentinel_and_warns_of_no_thread(servers):
+    program = f"""if True:
+        import os, sys, time
+        from redlock_fast import Redlock
+        with Redlock({servers.url!r}) as client:
+            client.connect()
+            time.sleep(0.05)
+            if not (pid := os.fork()):
+                os._exit(0)
+            os.waitpid(pid, 0)
+            print(flush=True)
+            sys.stdin.read()
+    """
+    servers.sentinels[2].pause()
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-Walways", "-c", program], **pipes) as process:
+        process.stdout.readline()
+        servers.sentinels[2].resume()
+        time.sleep(0.5)
+        assert subscribers(servers) == [1, 1, 1]
+        assert process.communicate()[1] == b""
 
 
 def test_a_forked_child_closes_the_inherited_subscriptions(servers):
