@@ -10,6 +10,7 @@ import redis
 from support.dropins import SEVERAL, SINGLE, Aioredlock, RedisPy, RedisPyAsyncio, scene_of
 
 from redlock_fast.compat import redis_lock
+from redlock_fast.testing import LocalCluster
 
 
 @pytest.fixture
@@ -85,8 +86,9 @@ def test_no_test_of_a_queued_result_passes(server, kind):
             scene.call(lock.__enter__ if kind is RedisPy else lock.__aenter__)
 
 
-def test_a_clusters_pipeline_queues_an_acquire(cluster):
-    with redis.RedisCluster("127.0.0.1", cluster.nodes[0].port) as client:
+@pytest.mark.extra
+def test_a_clusters_pipeline_queues_an_acquire():
+    with LocalCluster(3) as cluster, redis.RedisCluster.from_url(cluster.nodes[0].url) as client:
         pipeline = client.pipeline()
         result = redis_lock.Lock(pipeline, "res", 100).acquire(token="chosen")
         with pytest.raises(TypeError, match="not a pipeline"):
