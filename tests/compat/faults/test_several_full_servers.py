@@ -2,7 +2,7 @@
 
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 from redis.backoff import ConstantBackoff
@@ -117,14 +117,25 @@ def test_an_extension_outlasts_the_fast_locks_deadline(scene, make_local_masters
 
 
 @only(Pottery, PotteryAsyncio)
-def test_the_release_of_a_lock_that_another_has_taken_raises(scene, make_local_masters):
-    clients = [scene.client(make_local_masters(1)[0])]
+@pytest.mark.parametrize(
+    ("count", "full_count", "taken_count", "is_lost"),
+    [
+        *[(*shape, True) for shape in [(1, 1, 1), (3, 3, 2), (3, 2, 3), (3, 2, 2), (5, 3, 3)]],
+        *[(*shape, False) for shape in [(3, 3, 1), (3, 2, 1), (5, 3, 2)]],
+    ],
+)
+def test_a_release_raises_only_if_another_has_taken_a_majority(
+    scene, make_local_masters, count, full_count, taken_count, is_lost
+):
+    clients = [scene.client(server) for server in make_local_masters(count)]
     subject = subject_of(scene, clients)
     assert subject.acquire()
-    scene.call(clients[0].set, subject.key, "another holder")
-    with full(scene, clients):
-        assert not subject.locked()
-        with pytest.raises(subject.module.ReleaseUnlockedLock):
+    eventually(lambda: min(ttls(scene, clients, subject)) > 0)
+    for client in clients[:taken_count]:
+        scene.call(client.set, subject.key, "another holder")
+    with full(scene, clients[:full_count]):
+        assert subject.locked() != is_lost
+        with pytest.raises(subject.module.ReleaseUnlockedLock) if is_lost else nullcontext():
             subject.release()
 
 
