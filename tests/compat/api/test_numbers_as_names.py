@@ -39,7 +39,7 @@ def test_an_int_enum_is_refused_with_the_remedy_and_other_ints_are_decimal(kind,
         client = scene.client(masters[0], *mixins)
         module = scene.subject(client).module
         for name in Job.BILLING, Area.NORTH:
-            with pytest.raises(TypeError, match=r"int\(name\).*repr\(name\)"):
+            with pytest.raises(TypeError, match=r"the same str.*repr\(name\)"):
                 scene.call(ACQUIRES[kind], module, client, name)
         assert not masters[0].keys()
         for name in 7, OrderId(8):
