@@ -28,7 +28,7 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version-file: .python-version
-      - run: python -m pip install -r requirements/wheels.txt -r requirements/build.txt
+      - run: python -m pip install -c requirements/pins.txt --group wheels --group build
       - name: Point the links of the page on PyPI at this repository
         run: python docs/pypi.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_SHA"
       - run: python -m build --sdist --no-isolation
@@ -58,7 +58,7 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version-file: .python-version
-      - run: python -m pip install -r requirements/wheels.txt
+      - run: python -m pip install -c requirements/pins.txt --group wheels
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
           name: sdist-${{ inputs.group }}

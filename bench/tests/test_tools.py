@@ -486,7 +486,7 @@ def test_without_pytest_benchmark_the_error_gives_the_install_command():
     command = [sys.executable, "-m", "pytest", "bench", "-p", "no:benchmark"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
-    assert "pip install -r requirements/bench.txt" in done.stderr
+    assert "pip install -c requirements/pins.txt --group bench" in done.stderr
 
 
 def test_a_crashed_benchmark_worker_process_raises_eof_error():

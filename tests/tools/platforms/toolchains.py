@@ -12,7 +12,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 CACHE = Path(os.environ.get("REDLOCK_PLATFORMS_CACHE") or ROOT / "build" / "platforms").resolve()
 PIP_INSTALL = ("-m", "pip", "install", "-qq", "--disable-pip-version-check", "--no-compile")
-PINS = ROOT / "requirements" / "test.txt"
+PINS = ROOT / "requirements" / "pins.txt"
 # The build commands for each Debian source package, in build order. libffi's static trampolines and
 # OpenSSL's secure memory and AF_ALG engine are disabled, because musl-gcc lacks kernel headers.
 MUSL_BUILDS = {
