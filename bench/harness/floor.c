@@ -1,8 +1,7 @@
 /* The baseline ("floor") of the benchmarks: a minimal C client that shows the rate which the servers allow.
  * It is not a usable lock client, because it counts replies without parsing them.
  *
- *   cc -O2 -o floor floor.c                              without TLS
- *   cc -O2 -DOVER_TLS -o floor floor.c -lssl -lcrypto    with TLS; certificates are not verified
+ *   cc -O2 -o floor floor.c
  *   floor textbook|coalescing SECONDS BATCH PORT|/SOCKET/PATH...
  *   floor textbook|coalescing - BATCH PORT|/SOCKET/PATH...
  *
@@ -11,7 +10,6 @@
  * textbook: one EVALSHA per key. coalescing: one per CHUNK keys, with a token and a result for each key.
  *
  * stdout: pairs_per_s p50_us p99_us cpu_us_per_pair      (p50, p99: one batch of pairs; cpu: user + system, this process)
- * stderr: owed REPLIES                                   (unread at the end; if many, the slower servers fell behind)
  *
  * `-` for SECONDS is for pytest-benchmark. For each number on stdin, the program runs that many batches, and prints
  * the seconds of each on a line. It exits at the end of stdin.
@@ -29,10 +27,6 @@
 #include <sys/un.h>
 #include <time.h>
 #include <unistd.h>
-#ifdef OVER_TLS
-#include <fcntl.h>
-#include <openssl/ssl.h>
-#endif
 
 #define MAX_MASTERS 16
 #define MAX_SAMPLES 4000000
@@ -100,47 +94,7 @@ static int dial(const char *where) {
     return f;
 }
 
-/* The transport, with or without TLS. `out` and `in` act like send and recv; they block (`wait`) only in the set-up. */
-#ifdef OVER_TLS
-static SSL *tls[MAX_MASTERS];
-
-static void shake(int i) {
-    static SSL_CTX *context;
-    if (!context) context = SSL_CTX_new(TLS_client_method());
-    SSL_CTX_set_read_ahead(context, 1);
-    tls[i] = SSL_new(context);
-    if (!SSL_set_fd(tls[i], fd[i]) || SSL_connect(tls[i]) != 1) fail("no TLS handshake");
-}
-
-static ssize_t not_now(int i, int done) {
-    int why = SSL_get_error(tls[i], done);
-    if (why != SSL_ERROR_WANT_READ && why != SSL_ERROR_WANT_WRITE) fail("TLS broke");
-    errno = EAGAIN;
-    return -1;
-}
-
-static void wait_not(int i) {
-    if (fcntl(fd[i], F_SETFL, O_NONBLOCK)) die("fcntl");
-}
-
-static ssize_t out(int i, const char *bytes, size_t len, int wait) {
-    int done = SSL_write(tls[i], bytes, len);
-    (void)wait;
-    return done > 0 ? done : not_now(i, done);
-}
-
-static ssize_t in(int i, char *bytes, size_t room, int wait) {
-    int done = SSL_read(tls[i], bytes, room);
-    (void)wait;
-    return done > 0 ? done : not_now(i, done);
-}
-
-static int more_in(int i) { return SSL_has_pending(tls[i]); }
-#else
-static void shake(int i) { (void)i; }
-
-static void wait_not(int i) { (void)i; }
-
+/* `out` and `in` act like send and recv; they block (`wait`) only in the set-up. */
 static ssize_t out(int i, const char *bytes, size_t len, int wait) {
     return send(fd[i], bytes, len, MSG_NOSIGNAL | (wait ? 0 : MSG_DONTWAIT));
 }
@@ -150,9 +104,6 @@ static ssize_t in(int i, char *bytes, size_t room, int wait) {
     if (r == 0) fail("a master closed the connection");
     return r;
 }
-
-static int more_in(int i) { return (void)i, 0; }
-#endif
 
 /* Send one command, blocking, and read until the reply ends with a line end. Set-up only. */
 static void ask(int i, const char *command, size_t len, char *reply, size_t room) {
@@ -207,13 +158,10 @@ static void set_up(int i) {
 /* Read and count master i's replies. Each reply to SET or EVALSHA is one line, so count '\n'. */
 static void take(int i) {
     static char bytes[1 << 18];
-    do {
-        ssize_t r = in(i, bytes, sizeof bytes, 0);
-        if (r < 0 && errno == EAGAIN) return;
-        if (r < 0) die("recv");
-        for (ssize_t q = 0; q < r; q++)
-            if (bytes[q] == '\n') owed[i]--;
-    } while (more_in(i));
+    ssize_t r = in(i, bytes, sizeof bytes, 0);
+    if (r < 0 && errno != EAGAIN) die("recv");
+    for (ssize_t q = 0; q < r; q++)
+        if (bytes[q] == '\n') owed[i]--;
 }
 
 /* Send without blocking, and return the number of bytes sent. The rest waits for POLLOUT. */
@@ -262,12 +210,6 @@ static void round_trip(const char *commands, size_t len, long count) {
     }
 }
 
-static long total_owed(void) {
-    long all = 0;
-    for (int i = 0; i < n_masters; i++) all += owed[i];
-    return all;
-}
-
 /* After the measurement: read all outstanding replies, so that closing the connection discards no delete. */
 static void drain(void) {
     for (int i = 0; i < n_masters; i++)
@@ -300,9 +242,7 @@ int main(int argc, char **argv) {
 
     for (int i = 0; i < n_masters; i++) {
         fd[i] = dial(argv[4 + i]);
-        shake(i);
         set_up(i);
-        wait_not(i);
     }
 
     char *acquire = malloc(batch * COMMAND_MAX), *release = malloc(batch * COMMAND_MAX);
@@ -329,7 +269,6 @@ int main(int argc, char **argv) {
     double elapsed = now() - start;
     cpu = cpu_seconds() - cpu;
 
-    fprintf(stderr, "owed %ld\n", total_owed());
     drain();
     qsort(took, n, sizeof *took, ascending);
     printf("%.0f %.1f %.1f %.2f\n", n * (double)batch / elapsed, took[n / 2] * 1e6, took[(size_t)(n * .99)] * 1e6,

@@ -30,7 +30,7 @@ from bench.harness.compare import Comparison, Row, compare, interleave, prolong
 from bench.harness.contended import Hold
 from bench.harness.fleet import Cost, Outage, measure
 from bench.harness.floor import FloorClock
-from bench.harness.loads import Paced, one_thread
+from bench.harness.loads import one_thread
 from bench.harness.measure import Result
 from bench.harness.processes import in_processes
 from bench.harness.relay import delayed
@@ -134,8 +134,8 @@ def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_result
     assert command.main([]) == 1
     assert "latency: figure of latency" in capsys.readouterr().out.split("## Missed targets")[1]
     broken.clear()
-    assert command.main(["--quick", "--all"]) == 0
-    assert {path.stem for path in tmp_path.glob("quick/*.json")} == set(scenarios.names())
+    assert command.main(["--quick"]) == 0
+    assert {path.stem for path in tmp_path.glob("quick/*.json")} == set(scenarios.published())
     assert not page.PAGE.exists()
     assert readme.README.read_text() == before
     assert command.main(["callers"]) == 0
@@ -333,7 +333,7 @@ def test_a_benchmark_raises_if_a_redlock_fast_call_fails(masters):
             return False
 
     with pytest.raises(RuntimeError, match="calls failed"):
-        compare(masters, [Row(Refused)], EFFORTS["smoke"], floor=None)
+        compare(masters, [Row(Refused)], EFFORTS["smoke"])
 
 
 def test_results_are_compared_with_the_fastest_installed_python_library(masters):
@@ -343,7 +343,7 @@ def test_results_are_compared_with_the_fastest_installed_python_library(masters)
 
     rows = [row("ours", 12, ours=True), row("slow", 2), row("fast", 4)]
     rows += [row("in Node.js", 6, python=False), row("absent", 8, missing="not installed")]
-    found = compare(masters, rows, EFFORTS["smoke"], floor=None, usual="slow")
+    found = compare(masters, rows, EFFORTS["smoke"], usual="slow")
     expected = Headline("one", "a thread", [12], "slow", [2], "fast", [4])
     assert found.prolonged.headline("ours", "slow", "one", "a thread")[0] == expected
     assert "absent" not in found.results
@@ -390,7 +390,7 @@ def test_only_the_fallback_row_encrypts_through_the_ssl_module(monkeypatch):
     rows = [Row(RedlockFast, with_fallback(one_thread), "fallback"), Row(RedlockFast)]
     try:
         with with_tls(1) as (servers, urls):
-            compare(servers, rows, EFFORTS["smoke"], floor=None, urls=urls)
+            compare(servers, rows, EFFORTS["smoke"], urls=urls)
     except Unavailable as reason:
         pytest.skip(str(reason))
     assert [tls.write.called for tls in connections if tls.do_handshake.called] == [True, False]
@@ -443,7 +443,7 @@ def test_without_a_tls_server_the_comparison_tries_one_download_and_skips(offlin
 
 
 def test_each_run_tries_one_download_for_all_sections_and_can_require_tls(offline, tmp_path):
-    done = offline("-m", "bench", "--smoke", "zones", "tls")
+    done = offline("-m", "bench", "--smoke", "zones", "hosted")
     assert (done.returncode, (tmp_path / "attempts").read_text()) == (0, "\n")
     done = offline("-m", "bench", "--smoke", "zones", BENCH_REQUIRE_TLS="1")
     assert (done.returncode, (tmp_path / "attempts").read_text()) == (1, "\n\n")
@@ -536,12 +536,6 @@ def test_the_latency_relay_delays_each_server_independently(masters):
         assert client.blpop("relayed", 10)
         assert client.ping()
         assert not select.select([waiting], [], [], 0)[0]
-
-
-def test_a_rate_limited_load_acquires_the_planned_number_of_locks_within_its_rate(masters):
-    found = compare(masters, [Row(RedlockFast, Paced(100))], Effort(0.1, 1, True), floor=None)
-    assert found.values(RedlockFast.name, "pairs") == [10]
-    assert found.median(RedlockFast.name) <= 100
 
 
 def test_the_cpu_time_of_a_request_includes_its_work_and_the_workers_other_threads(monkeypatch):
