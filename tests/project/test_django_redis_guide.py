@@ -1,4 +1,4 @@
-"""Run docs/guides/migrating/django-redis.md. These tests need requirements/web.txt."""
+"""Run docs/guides/migrating/django-redis.md. These tests need the group `web`."""
 
 import os
 import re

@@ -1,6 +1,6 @@
 """Programs and commands from different pages mean the same lock on the server of production.md.
 
-This test needs requirements/web.txt. Each page's lock is renamed to the service's `report:0`, but
+This test needs the group `web`. Each page's lock is renamed to the service's `report:0`, but
 whatever the page writes before that name stays.
 """
 

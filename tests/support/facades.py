@@ -1,13 +1,15 @@
-"""Drive the sync or the asyncio client from a synchronous test, with concurrent callers.
+"""The fixture `api`, which runs a synchronous test with the sync and with the asyncio client.
 
-Unlike `support.bridge`, this hands out the real clients and locks, and runs each with-block from
-entry to exit in one thread or task, as programs do.
+`api.client` returns the real client. `api.call` and `api.start` call it, and `api.block` runs a
+with-block from entry to exit in one thread or task, as programs do. A test with one caller can
+instead use `client` or `make_client` beside `api`, and is then written as for the sync client.
 """
 
 import asyncio
 import inspect
 import threading
 from concurrent.futures import FIRST_COMPLETED, Future, wait
+from functools import wraps
 
 import pytest
 from support.bridge import Bridge
@@ -90,6 +92,9 @@ class Threads(Facade):
     def call(self, function, *args, **options):
         return function(*args, **options)
 
+    def blocking(self, value):
+        return value
+
     def start(self, function, *args, **options):
         """Call `function` in a new thread, and return a future."""
         future = Future()
@@ -135,13 +140,22 @@ async def _awaited(function, *args, **options):
 
 class Tasks(Facade):
     module = redlock_fast.asyncio
+    loop_kind = "asyncio"
 
     def __init__(self):
         super().__init__()
-        self._bridge = Bridge("asyncio")
+        self._bridge = Bridge(self.loop_kind)
 
     def call(self, function, *args, **options):
         return self.start(function, *args, **options).result(HANG_S)
+
+    def blocking(self, value):
+        """Await `value` if it is a coroutine. Give a client, lock or block the sync API."""
+        if asyncio.iscoroutine(value):
+            value = self._bridge.run(value)
+        if isinstance(value, list):
+            return [self.blocking(each) for each in value]
+        return Blocking(self, value) if hasattr(value, "__aenter__") else value
 
     def start(self, function, *args, **options):
         """Call `function` in a new task, and return a future that can cancel the task."""
@@ -174,9 +188,74 @@ class Tasks(Facade):
             self._bridge.close()
 
 
-@pytest.fixture(name="api", params=[Threads, pytest.param(Tasks, marks=pytest.mark.twin)])
+class Uvloop(Tasks):
+    loop_kind = "uvloop"
+
+
+def _real(value):
+    if isinstance(value, list):
+        return [_real(each) for each in value]
+    return value._real if isinstance(value, Blocking) else value
+
+
+class Blocking:
+    """An object of the asyncio API, whose methods wait for their result on the loop of `api`."""
+
+    def __init__(self, api, real):
+        vars(self).update(_api=api, _real=real)
+
+    def __getattr__(self, name):
+        found = getattr(self._real, "aclose" if name == "close" else name)
+        if not inspect.isroutine(found):
+            return found
+        return lambda *args, **options: self._api.blocking(found(*map(_real, args), **options))
+
+    def __setattr__(self, name, value):
+        setattr(self._real, name, value)
+
+    def __enter__(self):
+        entered = self.__aenter__()
+        return self if entered == self else entered
+
+    def __exit__(self, *exc_info):
+        return self.__aexit__(*exc_info)
+
+    def __call__(self, function):
+        """Decorate a sync function. It runs in a thread, because it may wait for the loop."""
+
+        async def body(*args, **options):
+            return await asyncio.to_thread(function, *args, **options)
+
+        body.__name__, body.__doc__ = function.__name__, function.__doc__
+        decorated = self._real(body)
+        return wraps(decorated)(lambda *args, **kw: self._api.blocking(decorated(*args, **kw)))
+
+    def __reduce_ex__(self, protocol):
+        return self._real.__reduce_ex__(protocol)
+
+    def __repr__(self):
+        return repr(self._real)
+
+    def __bool__(self):
+        return bool(self._real)
+
+    def __eq__(self, other):
+        return self._real is _real(other)
+
+    def __hash__(self):
+        return hash(self._real)
+
+
+@pytest.fixture(
+    name="api",
+    params=[
+        Threads,
+        pytest.param(Tasks, marks=pytest.mark.twin),
+        pytest.param(Uvloop, marks=pytest.mark.slow),
+    ],
+)
 def api_fixture(request, make_local_masters, net):
-    """Run the test once with the sync client and once with the asyncio client.
+    """Run the test with the sync client, and with the asyncio client on asyncio's loop and uvloop.
 
     The fixture depends on the servers and proxies so that it is torn down before them.
     """

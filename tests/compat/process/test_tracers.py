@@ -17,8 +17,6 @@ ALL = "sentry opentelemetry ddtrace"
 
 
 def run(scenario, url, patches):
-    if "ddtrace" in patches and sys.version_info >= (3, 15):
-        pytest.skip("ddtrace has no wheel for this CPython")
     inherited = {
         name: value
         for name, value in os.environ.items()

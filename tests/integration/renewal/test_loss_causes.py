@@ -12,7 +12,7 @@ from support.helpers import eventually, ms
 
 from redlock_fast import LockLost
 
-pytestmark = [pytest.mark.both_facades, pytest.mark.timing, pytest.mark.extra]
+pytestmark = [pytest.mark.timing, pytest.mark.extra]
 
 OVER = "lock 'res' was lost: its validity is over; "
 
@@ -26,7 +26,7 @@ def cause_of(lock):
 
 
 @pytest.mark.parametrize("history", ["none", "extended"])
-def test_a_lock_without_renewal(client, history):
+def test_a_lock_without_renewal(api, client, history):
     lock = client.acquire("res", ms(300))
     if history == "extended":
         assert lock.extend()
@@ -37,7 +37,7 @@ def test_a_lock_without_renewal(client, history):
     ("options", "cause"),
     [({"renew": False}, "it was not being renewed"), ({"max_hold": ms(800)}, "it reached its max")],
 )
-def test_a_block_raises_and_logs_the_cause(client, caplog, options, cause):
+def test_a_block_raises_and_logs_the_cause(api, client, caplog, options, cause):
     block = client.lock("res", ms(500), **options)
     with pytest.raises(LockLost, match=OVER + cause) as caught, block as lock:
         eventually(lambda: lock.lost)
@@ -45,7 +45,7 @@ def test_a_block_raises_and_logs_the_cause(client, caplog, options, cause):
 
 
 @pytest.mark.parametrize("outage", ["pause", "kill"])
-def test_servers_that_do_not_reply(client, masters, outage):
+def test_servers_that_do_not_reply(api, client, masters, outage):
     lock = client.acquire("res", ms(600), renew=True)
     for i in (0, 1):
         getattr(masters, outage)(i)
@@ -54,7 +54,7 @@ def test_servers_that_do_not_reply(client, masters, outage):
         masters.resume(i) if outage == "pause" else masters.restart(i)
 
 
-def test_a_c_call_that_outlasts_max_hold(client):
+def test_a_c_call_that_outlasts_max_hold(api, client):
     with pytest.raises(LockLost, match="its max_hold"), client.lock("res", 1000, max_hold=1300):
         PyDLL(None).usleep(1_400_000)
 
@@ -66,7 +66,6 @@ with redlock_fast.Redlock(sys.argv[1]).lock("res", 1000, max_hold=1500):
 """
 
 
-@pytest.mark.sync_only
 def test_a_paused_process_blames_neither_the_servers_nor_max_hold(masters):
     command = [sys.executable, "-c", PAUSED, masters[0].url]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:

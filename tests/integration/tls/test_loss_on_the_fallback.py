@@ -52,8 +52,7 @@ def loss_of(caplog):
 
 
 @pytest.mark.extra
-@pytest.mark.both_facades
-def test_a_call_that_keeps_the_gil_names_the_fallback_and_the_remedy(client, loss_of):
+def test_a_call_that_keeps_the_gil_names_the_fallback_and_the_remedy(api, client, loss_of):
     lock = client.acquire("res", TTL_MS, renew=True)
     keep_the_gil()
     message = loss_of(lock)

@@ -15,9 +15,6 @@ from redlock_fast._io.lookups.discovery.cluster import find_slots
 from redlock_fast.testing import LocalCluster
 
 NAMES = [f"order:{i}" for i in range(60)]
-both_facades = pytest.mark.parametrize(
-    "facade", ["threads", pytest.param("asyncio", marks=pytest.mark.twin)], indirect=True
-)
 
 
 @pytest.fixture(scope="module")
@@ -42,8 +39,7 @@ def client(cluster, make_client):
 
 @pytest.mark.extra
 @pytest.mark.versions
-@both_facades
-def test_each_name_goes_straight_to_its_primary(cluster, client):
+def test_each_name_goes_straight_to_its_primary(api, cluster, client):
     for name in [*NAMES, "{a}b", "a{}b{c}", "{{a}}", "}a{", "a{b}{c}", "größe"]:
         lock = client.acquire(name, HOUR)
         assert client.locked(name)
@@ -55,8 +51,7 @@ def test_each_name_goes_straight_to_its_primary(cluster, client):
     assert (state["state"], state["errors"], state["reconnects"]) == ("ready", {}, 0)
 
 
-@both_facades
-def test_a_batch_is_split_by_node(cluster, make_client):
+def test_a_batch_is_split_by_node(api, cluster, make_client):
     client = make_client([cluster], warm=False)
     names = [f"order:{i}" for i in range(5000)]
     locks = client.acquire_many(names, HOUR)
@@ -77,8 +72,7 @@ def test_threads_can_lock_on_a_mix_of_a_cluster_and_standalone_masters(
         assert all(pool.map(lambda i: client.acquire(f"n{i}", HOUR).release(), range(400)))
 
 
-@both_facades
-def test_a_lock_stays_usable_after_its_slot_migrates(cluster, client, make_client):
+def test_a_lock_stays_usable_after_its_slot_migrates(api, cluster, client, make_client):
     rival = make_client([cluster])
     lock = client.acquire("res", HOUR)
     for verb in lock.extend, lambda: client.owned(lock), lock.release:
@@ -89,8 +83,7 @@ def test_a_lock_stays_usable_after_its_slot_migrates(cluster, client, make_clien
     assert state_of(client, 0)["reconnects"] == 0
 
 
-@both_facades
-def test_acquire_extend_and_release_work_during_a_slot_migration(cluster, client, make_client):
+def test_acquire_extend_and_release_work_during_a_slot_migration(api, cluster, client, make_client):
     lock = client.acquire("res", HOUR)
     assert lock.extend()
     with cluster.migrating("res") as target:
@@ -186,9 +179,10 @@ def test_a_release_without_waiters_is_not_broadcast(cluster, client):
     assert not any("publish" in calls_of(node) for node in cluster.nodes)
 
 
-@both_facades
 @pytest.mark.parametrize("migrates", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_waiter_subscribes_on_the_node_that_owns_the_slot(cluster, client, make_client, migrates):
+def test_a_waiter_subscribes_on_the_node_that_owns_the_slot(
+    api, cluster, client, make_client, migrates
+):
     def subscribed():
         return cluster.primary_of("res").command("PUBSUB", "NUMSUB", "res:released")[1]
 

@@ -17,9 +17,6 @@ from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.testing import LocalSentinel
 
 pytestmark = pytest.mark.tls_path("native")  # lookups always use `ssl`
-both_facades = pytest.mark.parametrize(
-    "facade", ["threads", pytest.param("asyncio", marks=pytest.mark.twin)], indirect=True
-)
 LOOKUP_RULES = "on", ">pw", "+sentinel|master", "+sentinel|get-master-addr-by-name", "+info"
 
 
@@ -80,12 +77,11 @@ def is_primary(server):
     return False
 
 
-@both_facades
 @pytest.mark.timing
 @pytest.mark.versions
 @pytest.mark.sampled
 @pytest.mark.parametrize("verb", ["acquire", "release"])
-def test_a_call_just_after_the_promotion_goes_to_the_new_primary(make_client, url_of, verb):
+def test_a_call_just_after_the_promotion_goes_to_the_new_primary(api, make_client, url_of, verb):
     with LocalSentinel() as servers:
         old, new = steady(servers).nodes
         client = make_client([url_of(servers.sentinels)])
@@ -286,8 +282,7 @@ def test_a_hung_sentinel_takes_no_thread_from_the_lookups_of_new_clients(servers
         assert time.monotonic() < began + 2  # 0.4 s for every eight of them would be 3.6 s
 
 
-@both_facades
-def test_a_client_subscribes_to_every_sentinel_until_it_closes(servers, make_client, url_of):
+def test_a_client_subscribes_to_every_sentinel_until_it_closes(api, servers, make_client, url_of):
     client = make_client([url_of(servers.sentinels)])
     eventually(lambda: subscribers(servers) == [1, 1, 1])
     client.close()

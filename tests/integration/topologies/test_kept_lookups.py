@@ -375,8 +375,9 @@ def url(seed, masters, certs):
     return f"redis+sentinel://{seed.address}/s?ssl=false&sentinel_ssl=true&ssl_ca_certs={certs.ca}"
 
 
-@pytest.mark.both_facades
-def test_the_subscriber_shares_the_connection_and_closing_ends_it(make_client, url, seed, masters):
+def test_the_subscriber_shares_the_connection_and_closing_ends_it(
+    api, make_client, url, seed, masters
+):
     client = make_client([url])
     occupy(masters, "res")
     with ThreadPoolExecutor(1) as threads:

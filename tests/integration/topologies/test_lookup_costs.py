@@ -4,7 +4,7 @@ import time
 from contextlib import ExitStack, closing
 
 import pytest
-from support.bridge import Bridge
+from support.facades import Tasks
 from support.helpers import eventually
 
 from redlock_fast import Redlock
@@ -38,9 +38,9 @@ def test_healthy_clients_open_no_connections(deployment):
         return sum(server.connections() for server in deployment.servers)
 
     with ExitStack() as stack:
-        bridge = stack.enter_context(closing(Bridge("asyncio")))
+        tasks = stack.enter_context(Tasks())
         theirs = stack.enter_context(deployment.redis_py())
-        facades = Redlock, bridge.client
-        clients = [stack.enter_context(closing(each(deployment.url))) for each in facades]
+        both = Redlock(deployment.url), tasks.blocking(tasks.module.Redlock(deployment.url))
+        clients = [stack.enter_context(closing(each)) for each in both]
         settled = connections_after(6)
         assert connections_after(11) == settled  # two lookups in a Cluster, and ten with Sentinel

@@ -14,9 +14,6 @@ from support.helpers import HOUR, calls_of, eventually, outcomes, pair
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast.testing import LocalSentinel
 
-both_facades = pytest.mark.parametrize(
-    "facade", ["threads", pytest.param("asyncio", marks=pytest.mark.twin)], indirect=True
-)
 QUARANTINE = {"quarantine": True, "max_ttl": 60_000, "fence_from_clock": True}
 
 
@@ -41,8 +38,7 @@ def url_of(*addresses):
     return f"redis+sentinel://:tulip@{','.join(addresses)}/locks?sentinel_password=tulip"
 
 
-@both_facades
-def test_locks_and_waiters_go_to_the_primary(servers, make_client):
+def test_locks_and_waiters_go_to_the_primary(api, servers, make_client):
     lock = make_client([servers], warm=False).acquire("res", HOUR)
     assert servers.primary.keys() == [b"res"]
     with ThreadPoolExecutor(1) as pool:
@@ -112,9 +108,8 @@ def test_one_sentinel_under_two_names_is_no_majority(servers, make_client):
 
 
 @pytest.mark.extra
-@both_facades
 def test_the_client_moves_to_the_new_primary_although_the_old_one_still_replies(
-    servers, make_client
+    api, servers, make_client
 ):
     client = make_client([servers])
     lock = client.acquire("res", HOUR)
@@ -127,9 +122,8 @@ def test_the_client_moves_to_the_new_primary_although_the_old_one_still_replies(
 
 
 @pytest.mark.extra
-@both_facades
 def test_with_quarantine_and_no_sentinel_majority_only_release_succeeds(
-    servers, make_client, make_proxy
+    api, servers, make_client, make_proxy
 ):
     proxies = [make_proxy(sentinel) for sentinel in servers.sentinels]
     url = url_of(*[f"127.0.0.1:{proxy.port}" for proxy in proxies])
