@@ -2,8 +2,6 @@
 
 # Compiled by Cython, with the C types of group.pxd.
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 from types import MappingProxyType

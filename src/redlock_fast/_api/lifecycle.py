@@ -2,8 +2,6 @@
 
 # Compiled by Cython, with the C types of lifecycle.pxd.
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 
 # Compiled by Cython, with the C types of batch.pxd and of the annotations.
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 

@@ -13,8 +13,6 @@ A lost counter is restored from the largest value of a quorum of other masters.
 
 # Compiled by Cython, with the C types of fencing.pxd and of the annotations.
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import cython

@@ -2,8 +2,6 @@
 
 # Compiled by Cython, with the C types of hold.pxd.
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import Context
 from enum import Enum

@@ -6,8 +6,6 @@ loss it shows.
 
 # Compiled by Cython, with the C types of hold_index.pxd.
 
-from __future__ import annotations
-
 import cython
 
 from redlock_fast._locking.hold import HELD, TRYING, Hold

@@ -7,8 +7,6 @@ The module is compiled so that no signal handler or other thread can interrupt `
 
 # Compiled by Cython, with the C types of pool.pxd.
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -3,8 +3,6 @@
 
 # Compiled by Cython, with the C types of permit_waiter.pxd and of the annotations.
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Final

@@ -2,8 +2,6 @@
 
 # Compiled by Cython, with the C types of polls.pxd.
 
-from __future__ import annotations
-
 from typing import Final
 
 from redlock_fast._locking.request import PERMIT, Request

@@ -3,8 +3,6 @@
 
 # Compiled by Cython, with the C types of reasons.pxd and of the annotations.
 
-from __future__ import annotations
-
 from redlock_fast._locking.waiting.contender import Contender
 from redlock_fast._locking.waiting.position import BEHIND
 from redlock_fast._locking.waiting.releases import ReleaseWatch

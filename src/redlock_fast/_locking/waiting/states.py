@@ -2,8 +2,6 @@
 
 # Compiled by Cython, with the C types of states.pxd.
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 
