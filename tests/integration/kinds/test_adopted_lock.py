@@ -87,13 +87,11 @@ def test_on_a_cluster_the_second_lock_outlasts_a_release_that_is_not_awaited(api
         assert nodes[NAME] is not nodes[CLAIM]
         nodes[NAME].pause()
         try:
-            block.finish_body()
-            eventually(lambda: not block.lock.held)
+            block.leave()
             assert api.call(other.acquire, CLAIM, HOUR, wait=200) is None
         finally:
             nodes[NAME].resume()
-        block.leave()
-        eventually(lambda: not any(nodes[name].command("GET", name) for name in (NAME, CLAIM)))
+        eventually(lambda: not nodes[NAME].command("GET", NAME))
 
 
 @pytest.mark.parametrize("name", [NAME, NAME.encode()])
@@ -151,6 +149,18 @@ def test_both_locks_are_renewed_until_max_hold_even_if_the_block_hangs(api, serv
     eventually(lambda: server.keys() == [])
     with pytest.raises(LockLost, match="max_hold"):
         block.leave()
+    assert api.call(client.stats)["lost"] == 1
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_block_that_hangs_after_detach_does_not_keep_the_next_adopter_out(api, server):
+    client = api.client([server])
+    block = api.block(client.adopted_lock(NAME, detached(api, client), 1000))
+    assert api.call(block.lock.extend, HOUR)
+    assert adopt(api, api.client([server]), api.call(block.lock.detach), wait=5000) == "done"
+    block.leave()
+    assert api.call(client.stats)["lost"] == 0
 
 
 @pytest.mark.parametrize("how", ["deleted", "lose"])

@@ -6,7 +6,7 @@ from support.world import MS
 
 from redlock_fast._locking import transfer
 from redlock_fast._locking.hold import HELD, LOST
-from redlock_fast._locking.kinds.adopter import adopt_alone, confirm_release
+from redlock_fast._locking.kinds.adopter import adopt_alone
 from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast.errors import LockEnded, NotAcquired
 from simulation import faults, program, verbs
@@ -51,7 +51,9 @@ def _pass_on(lock):
             world.sent.append(token)
     finally:
         world.orphans |= {lock.secret, lock.hold.token}
-        if lock.hold.state is HELD and not isinstance(lock, Adopted):
+        if isinstance(lock, Adopted):
+            lock.claim.watched = lock.hold.state is HELD
+        elif lock.hold.state is HELD:
             lock.client.start(program.release(lock))
 
 
@@ -77,10 +79,10 @@ def adopted_lock(client, random):
         if random.random() < 0.6 and lock.is_held():
             yield from _pass_on(lock)
     finally:
-        client.start(_exit(lock, random.random() < 0.5)).endless = True
+        client.start(_exit(lock)).endless = True
 
 
-def _exit(lock, confirm):
+def _exit(lock):
     """The steps of `kinds.Adoption`."""
     client, hold, claim = lock.client, lock.hold, lock.claim
     world, session = client.world, client.session
@@ -89,16 +91,16 @@ def _exit(lock, confirm):
     if hold.state is HELD:
         world.deleting[lock.secret] += 1
     try:
-        yield from program.release(lock, confirm)
-        if hold.release_round is not None and hold.release_round.pending(0) and claim.is_held():
-            world.counts["repeated delete"] += 1
-            yield from confirm_release(session, hold, claim.hold)
-            if claim.hold.release_round is None:
-                world.orphans.add(claim.secret)
+        yield from program.release(lock, True)
+        if hold.release_round is not None and hold.release_round.pending(0):
+            world.counts["claim left to expire"] += 1
+            world.orphans.add(claim.secret)
+            if session.begin_detach(claim.hold) is not None:
+                session.finish_detach(claim.hold, "")
         if hold.release_round is not None and claim.is_held():
             world.deleting[lock.secret] -= 1
     finally:
-        client.start(program.release(claim, confirm))
+        client.start(program.release(claim, True))
 
 
 def _is_gone(world, lock):
@@ -122,7 +124,7 @@ class Adopters(World):
         verbs.cancel: 2,
         verbs.close: 0.5,
     }
-    reaches = ("NotAcquired", "LockEnded", "repeated delete", "loss of a claim")
+    reaches = ("NotAcquired", "LockEnded", "claim left to expire", "loss of a claim")
     keys = (KEY, KEY + b":adopter")
     ttls_ms = (300, 1000, 60_000)
 

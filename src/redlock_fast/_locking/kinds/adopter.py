@@ -7,16 +7,14 @@ If those rounds overlapped, a duplicate could adopt a key that is about to be de
 from typing import Final
 
 from redlock_fast._locking.batch import first_lost, release_many, send_releases
-from redlock_fast._locking.by_token import release_token
 from redlock_fast._locking.hold import CLAIM_SUFFIX, Hold
 from redlock_fast._locking.kinds.group import acquire_all
-from redlock_fast._locking.label import token_of
 from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import shown, unusable
 from redlock_fast._locking.transfer import adopt
-from redlock_fast.errors import LockEnded, NoQuorum, RedlockError
+from redlock_fast.errors import LockEnded, RedlockError
 
 # The claim's longest ttl, and so how long a killed adopter can keep the next one out.
 CLAIM_MS: Final = 10_000
@@ -52,19 +50,4 @@ def adopt_alone(
         send_releases(session, [claim])
         if isinstance(error, RedlockError):
             error.resource = name
-        raise
-
-
-def confirm_release(session: Session, hold: Hold, claim: Hold) -> Plan[None]:
-    """Repeat an adopted lock's unconfirmed delete. If that fails, leave the claim to expire.
-
-    A caller that is interrupted cannot wait, so its claim is deleted right behind the lock.
-    """
-    try:
-        yield from release_token(session, hold.key, token_of(hold.token), hold.name)
-    except NoQuorum:
-        if session.begin_detach(claim) is not None:
-            session.finish_detach(claim, "")
-    except GeneratorExit:
-        send_releases(session, [claim])
         raise
