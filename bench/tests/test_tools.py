@@ -141,12 +141,14 @@ def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_result
     assert command.main(["callers"]) == 0
     assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.published())
     assert not re.search("missed|a detail", page.PAGE.read_text())
-    head, _, tail = readme.README.read_text().partition(readme.HEAD)
-    table, _caption, _waits, sentence, rest = tail.split("\n\n", 4)
+    after = readme.README.read_text()
+    table, sentence, rest = after.partition(readme.HEAD)[2].split("\n\n", 2)
     assert table.startswith("| one | hosted |")
-    assert table.count("| 130 | 4.2× x | about equal to y |") == len(scenarios.published())
+    cells = "| 130 locks/s | 4.2× x | about equal to y |"
+    assert table.count(cells) == len(scenarios.published())
     assert sentence.startswith("Measured on 2 cores, with CPython 3 and Redis 7")
-    assert before.startswith(head)
+    assert "takes 130 locks a second across zones, which is 4.2× x and about equal to y." in after
+    assert before.startswith(after.partition("- **Five servers")[0])
     assert before.endswith(rest)
 
 
@@ -307,18 +309,21 @@ def test_sent_commands_are_counted_apart_from_those_of_scripts():
     assert counts == {"sent": 10, "all": 10_010}
 
 
-def test_the_readmes_second_table_is_added_replaced_and_removed_below_its_caption():
-    def rewrite(text, *cells):
-        tables = [Table(["a", "b"], [["c", cell]], readme=True) for cell in cells]
+def test_the_readmes_waits_and_hung_server_are_added_replaced_and_removed():
+    def rewrite(text, ms=None):
+        waits = [Table(["", "p99 wait (ms)"], [["redlock_fast", p99]]) for p99 in (ms, 300)]
+        calls = [["redlock-py", "killed", 1], ["redlock-py", "paused", ms]]
+        faults = [Table(["Client", "Server", "Slowest call (ms)"], calls)]
         facts = dict.fromkeys(("Machine", "Python", "Server"), "x")
-        return readme.with_tables(text, [Section("", facts, [*tables, Table(["page only"], [])])])
+        found = {"arrivals": waits, "faults": faults} if ms else {"gevent": []}
+        return readme.with_figures(text, [Section(name, facts, found[name]) for name in found])
 
-    text = readme.README.read_text("utf-8")
-    caption = text.partition(readme.HEAD)[2].split("\n\n")[1]
-    without = rewrite(text)
-    assert f"{caption}\n\n| Not measured |\n|---|\n\nMeasured on" in without
-    replaced = rewrite(rewrite(without, "old"), "new")
-    assert f"{readme.HEAD}\n{caption}\n\n| a | b |\n|---|--:|\n| c | new |\n\nMeasured" in replaced
+    without = rewrite(readme.README.read_text("utf-8"))
+    assert "the p99 wait is not measured." in without
+    assert "the p99 wait is 67 ms." in rewrite(without, 66.9)
+    replaced = rewrite(rewrite(without, 66.9), 4959)
+    assert "With redlock-py it takes 5.0 s." in replaced
+    assert "| redlock-py: 5.0 s | pottery: not measured |" in replaced
     assert rewrite(replaced) == without
 
 

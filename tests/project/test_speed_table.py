@@ -1,4 +1,4 @@
-"""The README's speed table says what the benchmarks page says. `make bench` writes both."""
+"""The README's figures say what the benchmarks page says. `make bench` writes both."""
 
 import re
 from itertools import dropwhile, takewhile
@@ -17,11 +17,15 @@ def rows(page, heading):
     return [[cell.strip() for cell in line.split("|")] for line in lines]
 
 
-def speed_tables():
-    """Return the README's rows of rates, and its rows of waits."""
-    both = rows(README, "Speed")
-    second = both.index(["Library", "At 30% use", "Its drop-in", "At 70% use", "Its drop-in"])
-    return both[:second], both[second + 2 :]
+def line(label):
+    """Return the text after the label of one of the lines at the top of the README."""
+    return re.search(rf"^- \*\*{label}:\*\* (.*)", README.read_text("utf-8"), re.MULTILINE)[1]
+
+
+def milliseconds(text):
+    """The durations in a text."""
+    found = re.findall(r"([\d.]+) (m?s)\b", text)
+    return [float(number) * (1000 if unit == "s" else 1) for number, unit in found]
 
 
 def numbers(cell):
@@ -50,7 +54,7 @@ def measured():
 
 
 def test_each_ratio_of_the_readme_is_the_quotient_of_two_rates_on_the_page():
-    shown, _ = speed_tables()
+    *shown, _hung = rows(README, "Speed")
     assert len(shown) <= 6
     for (_, _, rate, *comparisons), cells in zip(shown, measured(), strict=True):
         ours = numbers(cells["redlock_fast"])
@@ -65,17 +69,28 @@ def test_each_ratio_of_the_readme_is_the_quotient_of_two_rates_on_the_page():
                 assert ranges_overlap or ours[0] == pytest.approx(theirs[0], rel=0.1)
 
 
+def test_the_line_on_five_servers_repeats_its_row():
+    (row,) = (row for row in rows(README, "Speed") if row[0].startswith("five, TLS"))
+    assert numbers(line("Five servers"))[0] == numbers(row[2])[0]
+    assert all(cell in line("Five servers") for cell in row[3:])
+
+
 def test_each_wait_of_the_readme_is_on_the_page():
-    _, shown = speed_tables()
-    assert 2 <= len(shown) <= 3
     page = rows(PAGE, "Random arrivals on one name")
-    for original, *waits in shown:
-        for side, library in enumerate((original, f"drop-in for {original.split(',')[0]}")):
-            its_rows = [row for row in page if row[0] == library]
-            for text, (_, granted, _, p99, *_) in zip(waits[side::2], its_rows, strict=True):
-                assert text.endswith("% refused" if p99 == "refused" else " ms")
-                expected = [100 - numbers(granted)[0]] if p99 == "refused" else numbers(p99)
-                assert numbers(text) == pytest.approx(expected, rel=0.055, abs=0.7)
+    lower_load = takewhile(lambda row: not row[0].startswith("70% use"), page)
+    p99 = {row[0]: row[3] for row in lower_load}
+    libraries = "redlock_fast", "redis-py", "redis-py, `sleep=0.01`"
+    expected = [numbers(p99[library])[0] for library in libraries]
+    assert milliseconds(line("A busy name")) == pytest.approx(expected, rel=0.055)
+
+
+def test_the_times_beside_a_hung_server_are_on_the_page():
+    slowest = {row[0]: row[2] for row in rows(PAGE, "Server failures") if row[1] == "paused"}
+    expected = [numbers(slowest[name])[0] for name in ("redlock_fast", "redlock-py", "pottery")]
+    _pause, *in_row = milliseconds(" ".join(rows(README, "Speed")[-1]))
+    _pause, *in_line = milliseconds(line("A hung server"))
+    assert in_row == pytest.approx(expected, rel=0.055)
+    assert in_line == in_row[:2]
 
 
 def test_the_gain_stated_for_users_of_redlock_py_is_on_the_page():
@@ -91,10 +106,11 @@ def test_the_readme_names_the_machine_of_the_page():
     assert f"Measured on {machine}," in README.read_text("utf-8")
 
 
-def test_the_published_run_had_every_library_that_the_readme_compares():
+def test_the_published_run_had_every_library_that_the_manual_compares():
     page = PAGE.read_text("utf-8")
     assert "Not measured" not in page
     packages = page.partition("\n- Packages:")[2].replace(" redis ", " redis-py ")
-    libraries = {row[0].split()[0] for row in rows(README, "Compared with other clients")}
+    compared = rows(ROOT / "docs/guides/migrating.md", "Compared with other clients")
+    libraries = {row[0].split()[0] for row in compared}
     assert libraries
     assert libraries <= set(packages.split())
