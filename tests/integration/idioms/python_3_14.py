@@ -127,7 +127,7 @@ def mistakes_are_still_noticed():
     for function in cancel, logged(cancel), Shop.close, Shop().close:
         assert raises(TypeError, "needs the lock's name", functools.partial(client.lock, function))
     assert raises(TypeError, "does not take", lambda: client.lock(lambda user: user)(charge))
-    assert raises(RuntimeWarning, "not filled in", lambda: client.lock("order:{order}")(charge))
+    assert raises(ValueError, "not filled in", lambda: client.lock("order:{order}")(charge))
     assert raises(TypeError, "Template", lambda: client.acquire(t"order:{17}", 10_000))
 
 
