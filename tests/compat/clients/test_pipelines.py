@@ -87,13 +87,17 @@ def test_no_test_of_a_queued_result_passes(server, kind):
 
 
 @pytest.mark.extra
-def test_a_clusters_pipeline_queues_an_acquire():
+def test_a_clusters_pipeline_queues_an_acquire_and_a_release():
     with LocalCluster(3) as cluster, redis.RedisCluster.from_url(cluster.nodes[0].url) as client:
-        pipeline = client.pipeline()
-        result = redis_lock.Lock(pipeline, "res", 100).acquire(token="chosen")
+        with client.lock("res", 100):  # loads the release script
+            pipeline = client.pipeline()
+        lock = redis_lock.Lock(pipeline, "res", 100)
+        result = lock.acquire(token="chosen")
         with pytest.raises(TypeError, match="not a pipeline"):
             bool(result)
         assert (pipeline.execute(), client.get("res")) == ([True], b"chosen")
+        lock.release()
+        assert (pipeline.execute(), client.get("res")) == ([1], None)
 
 
 def test_a_watching_pipeline_runs_its_commands_at_once_and_so_can_lock(server):
