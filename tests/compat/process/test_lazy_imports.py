@@ -10,6 +10,7 @@ import pytest
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs CPython 3.15")
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/platforms.md"
+FILTER = "\n".join(["import atexit, sys", *re.findall(".*_imports_filter.*", MANUAL.read_text())])
 
 # Each takes a lock, and defines `release`.
 LOCKS = {
@@ -55,8 +56,9 @@ def run(code, *args, mode="all", cwd=None):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", LOCKS)
-def test_a_finalizer_releases_at_exit(masters, name):
-    run(AT_EXIT.format(name=name, lock=LOCKS[name]), masters[0].url)
+@pytest.mark.parametrize("start", ["", FILTER], ids=["alone", "with the manual's filter"])
+def test_a_finalizer_releases_at_exit(masters, name, start):
+    run(start + AT_EXIT.format(name=name, lock=LOCKS[name]), masters[0].url)
     assert set(masters[0].keys()) <= {b"lock-signal:job"}
 
 
@@ -96,10 +98,8 @@ except CannotObtainLock:
 
 @pytest.mark.extra
 def test_the_manuals_filter_keeps_only_the_named_packages_eager():
-    [line] = re.findall(r"^sys\.set_lazy_imports_filter.*", MANUAL.read_text(), re.MULTILINE)
     code = f"""
-import sys
-{line}
+{FILTER}
 import graphlib, types
 from redlock_fast import Redlock
 import redis
