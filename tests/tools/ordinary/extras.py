@@ -26,6 +26,7 @@ RECORDS = module(
     **dict.fromkeys(("message", "address", "outcome", "cause", "owner"), ("text",)),
     **dict.fromkeys(("ms", "remaining"), (1.5,)),
     since=(None,),
+    finished=(None,),
     resource=(None, "job", b"job"),
     reason=("expired", "foreign"),
     reports=REPORTS,
