@@ -27,7 +27,6 @@ def verbs(client: Redlock) -> None:
     lock.release()  # type: ignore[union-attr]
     client.acquire("name", 1.5)  # type: ignore[arg-type]
     client.acquire(7, 1000)  # type: ignore[arg-type]
-    client.acquire("name")  # type: ignore[call-arg]
     if lock:
         assert_type(lock.resource, str | bytes)
         assert_type(lock.token, str)
