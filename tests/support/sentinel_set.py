@@ -29,13 +29,13 @@ class SentinelSet:
         lookups: (request, result) of each lookup after the first.
     """
 
-    def __init__(self, seeds=3, quarantine=None, timeouts=None):
+    def __init__(self, seeds=3, quarantine=None, timeouts=None, url=None):
         hosts = ",".join(f"127.0.0.1:{26379 + i}" for i in range(seeds))
         self.now = T0
         self.found = {"endpoint": OLD, "epoch": 5, "done": True}
         self.lookups = []
         self.engine = make_engine(
-            masters=[f"redis+sentinel://{hosts}/locks"],
+            masters=[url or f"redis+sentinel://{hosts}/locks"],
             patience_ms=60_000,
             quarantine=quarantine,
             timeouts=timeouts,

@@ -134,6 +134,20 @@ def test_a_majority_waits_for_no_hung_sentinel_or_host_name(group, dns, majority
         over.set()
 
 
+@pytest.mark.extra
+@pytest.mark.timing
+@pytest.mark.parametrize(("timeout_s", "delay_s"), [(0.5, 0), (1, 0), (2, 0), (2, 0.3)])
+def test_a_dispute_beside_a_hung_sentinel_leaves_time_to_connect(group, timeout_s, delay_s):
+    outdated = sentinel(2, 3)
+
+    def slow(command, talk):
+        return [delay_s / 3, outdated(command, talk)]
+
+    options, began = group("sentinel", sentinel(1, 4), slow, SILENCE), time.monotonic()
+    assert find_primary(options, Survey(timeout_s)).epoch == 4
+    assert time.monotonic() - began < 0.9 * timeout_s
+
+
 @pytest.mark.parametrize("first", [SILENCE, CLOSE, resp([])], ids=["silent", "closed", "useless"])
 def test_the_next_address_of_a_host_name_is_asked_when_the_first_fails(group, serve, dns, first):
     dns["set.test"] = [serve(first), serve(sentinel(1, 4))].copy

@@ -1,5 +1,6 @@
 """Clients subscribe to the Sentinels, and wait for a failover that those announce."""
 
+import asyncio
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ from support.helpers import HOUR, descriptors, eventually, in_child, pair
 
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast._io.lookups.subscription import CHANNELS
+from redlock_fast.asyncio import Redlock as AsyncRedlock
 from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.testing import LocalSentinel
 
@@ -393,6 +395,49 @@ def test_a_fork_pauses_the_query_to_a_slow_sentinel_and_warns_of_no_thread(serve
         time.sleep(0.5)
         assert subscribers(servers) == [1, 1, 1]
         assert process.communicate()[1] == b""
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_fork_does_not_wait_for_the_queries_to_a_hung_sentinel(servers):
+    servers.sentinels[2].pause()
+    program = f"""if True:
+        import os, time
+        from redlock_fast import Redlock
+        clients = [Redlock({servers.url!r}) for _ in range(8)]
+        for client in clients:
+            client.connect()
+        for _ in range(3):
+            time.sleep(0.02)
+            began = time.monotonic()
+            if not (pid := os.fork()):
+                os._exit(0)
+            print(time.monotonic() - began, flush=True)
+            os.waitpid(pid, 0)
+    """
+    assert max(map(float, subprocess.check_output([sys.executable, "-c", program]).split())) < 0.05
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_loop_that_is_blocked_across_a_failover_acquires_on_the_new_primary():
+    async def block():
+        new = promote(servers)
+        time.sleep(0.2)
+        return new
+
+    async def main():
+        async with AsyncRedlock(servers.url) as client:
+            assert await client.acquire("warm", HOUR)
+            eventually(lambda: subscribers(servers) == [1, 1, 1])
+            calls = [client.acquire(f"res{i}", HOUR, wait=0) for i in range(5)]
+            *locks, new = await asyncio.gather(*calls, block())
+            assert all(locks)
+            assert all(new.command("EXISTS", f"res{i}") for i in range(5))
+
+    with LocalSentinel() as servers:
+        steady(servers)
+        asyncio.run(main())
 
 
 def test_a_forked_child_closes_the_inherited_subscriptions(servers):

@@ -69,10 +69,16 @@ class SimulatedSurvey(Survey):
     def __init__(self, world, timeout_s, distances_s, silent):
         self.world, self.timeout_s, self.distances_s = world, timeout_s, distances_s
         self.silent, self.failures, self.now_s, self.patience_s = silent, [], 0, None
-        self.missed = world.random.choice(world.missed)
+        self.missed, self.most_s = world.random.choice(world.missed), 0.8 * timeout_s
 
     def hurry(self, wanted, patience_s=STAGGER_S):
-        self.patience_s = min(patience_s, 0.8 * self.timeout_s) if wanted else None
+        self.patience_s = min(patience_s, self.most_s) if wanted else None
+
+    def has_time_to_repeat(self, after_s):
+        return 4 * max(after_s, self.now_s) <= self.most_s
+
+    def begin_repeat(self):
+        self.patience_s, self.most_s = None, self.most_s - self.now_s
 
     def choose_connected(self):
         return None  # only TLS connections are kept

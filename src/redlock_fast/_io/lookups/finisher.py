@@ -13,22 +13,22 @@ class _Finisher:
     """The thread of one survey. It has the members with which `_platform.background` pauses it."""
 
     is_native = False
+    _are_ending = False  # shared, so that a fork waits for all threads at once
 
     def __init__(self, survey: Survey) -> None:
         self._survey = survey
         self._daemon = Daemon()
-        self._is_ending = False
 
     def start(self) -> None:
-        self._is_ending = False
         if not self._daemon.running and may_start(self):
+            _Finisher._are_ending = False
             try:
                 self._daemon.start(self._run)
             except RuntimeError:
                 self._survey.close()
 
     def end(self) -> None:
-        self._is_ending = True
+        _Finisher._are_ending = True
         self._daemon.join()
 
     def forget(self) -> None:
@@ -38,7 +38,7 @@ class _Finisher:
 
     def _run(self) -> None:
         try:
-            self._survey.finish(lambda: self._is_ending)
+            self._survey.finish(lambda: self._are_ending)
         except BaseException:  # noqa: BLE001 - it is logged
             report_failure("a job in the background failed")
             self._survey.close()

@@ -4,11 +4,16 @@ import pytest
 from support.sentinel_set import NEW, OLD, SentinelSet
 from support.world import (
     EXTEND,
+    MS,
     OURS,
     RELEASE,
     lose,
+    one_round,
     receive,
+    take,
 )
+
+from redlock_fast._protocol.timeouts import Timeouts
 
 QUARANTINE = b"1000", b"1100", b""
 
@@ -160,3 +165,17 @@ def test_an_idle_client_starts_no_lookup():
     sentinels.lookups[0][1].done = True
     sentinels.wait(5000)
     assert len(sentinels.lookups) == 1
+
+
+def test_a_plain_servers_stalled_connection_stays_although_its_host_name_has_moved():
+    server = SentinelSet(timeouts=Timeouts.adaptive(), url="redis://locks.test")
+    server.now += 5000 * MS
+    server.engine.start(round := one_round(EXTEND), server.now)
+    take(server.engine, 0)
+    server.wait(1, endpoint=NEW)
+    server.wait(1000)
+    assert server.lookups
+    assert server.is_connected
+    receive(server.engine, 0, OURS, server.now)
+    assert round.votes() == (1, 0, 0)
+    assert not server.is_connected
