@@ -433,7 +433,7 @@ def test_a_loop_that_is_blocked_across_a_failover_gets_no_lock_that_the_new_prim
             calls = [client.acquire(f"res{i}", HOUR, wait=0) for i in range(5)]
             *locks, new = await asyncio.gather(*calls, block())
             assert any(locks)  # a SET that precedes the failover can leave a key in its own way
-            assert all(new.command("EXISTS", lock.name) for lock in locks if lock)
+            assert all(new.command("EXISTS", f"res{i}") for i, lock in enumerate(locks) if lock)
 
     with LocalSentinel() as servers:
         steady(servers)
