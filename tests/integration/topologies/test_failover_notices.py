@@ -1,5 +1,6 @@
 """Clients subscribe to the Sentinels, and wait for a failover that those announce."""
 
+import asyncio
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ from support.helpers import HOUR, descriptors, eventually, in_child, pair
 
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast._io.lookups.subscription import CHANNELS
+from redlock_fast.asyncio import Redlock as AsyncRedlock
 from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.testing import LocalSentinel
 
@@ -414,6 +416,28 @@ def test_a_fork_does_not_wait_for_the_queries_to_a_hung_sentinel(servers):
             os.waitpid(pid, 0)
     """
     assert max(map(float, subprocess.check_output([sys.executable, "-c", program]).split())) < 0.05
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_loop_that_is_blocked_across_a_failover_gets_its_locks_on_the_new_primary():
+    async def block():
+        new = promote(servers)
+        time.sleep(0.2)
+        return new
+
+    async def main():
+        async with AsyncRedlock(servers.url) as client:
+            assert await client.acquire("warm", HOUR)
+            eventually(lambda: subscribers(servers) == [1, 1, 1])
+            calls = [client.acquire(f"res{i}", HOUR) for i in range(5)]
+            *locks, new = await asyncio.gather(*calls, block())
+            stored = [new.command("GET", f"res{i}") for i in range(5)]
+            assert stored == [lock.token.encode() for lock in locks]
+
+    with LocalSentinel() as servers:
+        steady(servers)
+        asyncio.run(main())
 
 
 def test_a_forked_child_closes_the_inherited_subscriptions(servers):
