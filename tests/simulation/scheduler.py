@@ -61,7 +61,6 @@ class World:
     # keys would have expired.
     guarded = False
     wake_ns = 0  # a client's delay in reacting to received bytes or to an overdue timer
-    switch_ns = 0  # how long a call may wait for a failover that Sentinels have announced
     story = None
     verbose = False
     actor = ""
@@ -156,6 +155,10 @@ class World:
 
     def at(self, when, function, *args):
         heapq.heappush(self._events, (when, next(self._order), function, args))
+
+    def switch_ns(self, since_ns):
+        """Return how long announced failovers may have delayed a call that began at `since_ns`."""
+        return 0
 
     def later(self, delay_ns, function, *args):
         self.at(self.now + delay_ns, function, *args)
