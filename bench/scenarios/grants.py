@@ -4,7 +4,7 @@ Under contention, 10, 100 or 1,000 callers wait at once on one server, and each 
 1 ms. They use a plain, a fair, a write or a read lock, a semaphore or `lock_all`, with one client
 or with a client each. A single `lock_all` also waits for as many names, which are freed one by one.
 The table has the largest growth in the cost of a grant, from one size to the next.
-The CPU time grows most from 10 to 100 clients in one process, and little beyond that.
+It is that of a semaphore with 1,000 clients in one process.
 """
 
 from __future__ import annotations
