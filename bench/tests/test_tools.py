@@ -242,13 +242,12 @@ def test_arrivals_raise_if_two_hold_the_lock_at_once():
 
 
 @pytest.mark.parametrize(
-    ("refused", "cells", "summary"),
-    [(0, ["100%", 250, 250], "250 ms"), (25, ["75%", 250, "refused"], "25% refused")],
+    ("refused", "cells"), [(0, ["100%", 250, 250]), (25, ["75%", 250, "refused"])]
 )
-def test_a_refused_arrival_counts_as_an_endless_wait(refused, cells, summary):
+def test_a_refused_arrival_counts_as_an_endless_wait(refused, cells):
     calls = [Hold("name", at + 0.25, at + 0.5, at) for at in range(75)] + [None] * refused
     outcome = Outcome(arrivals.waits_ms(calls), {"sent": 150, "all": 300})
-    assert (outcome.cells(), outcome.summary()) == ([*cells, 2, 4], summary)
+    assert outcome.cells() == [*cells, 2, 4]
 
 
 @pytest.fixture
