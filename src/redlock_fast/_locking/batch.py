@@ -220,6 +220,8 @@ def release_many(
         session.mark_released(hold, round, item, now)
     for hold in held:
         session.announce_end(hold)
+    if len(held) >= SLICE:  # a smaller batch leaves a small table, which the next one can use
+        session.index.shrink()
     confirmed = False
     results: list[bool] = []
     rest = iter(holds)

@@ -76,6 +76,11 @@ class HoldIndex:
             if not others:
                 del self.others[hold.key]
 
+    def shrink(self) -> None:
+        """Free the table of `holds` if that is empty. A dict keeps it when its keys are deleted."""
+        if not self.holds:
+            self.holds.clear()
+
     # -- reading
 
     def attempts(self) -> list[Hold]:
