@@ -188,6 +188,8 @@ def test_a_blocked_loop_keeps_its_read_lock(blocked, server, front):
 @pytest.mark.slow
 def test_a_blocked_loop_keeps_its_lock_after_a_fork(blocked, server, front):
     body = """
+    import warnings  # Python warns of the thread that renews the lock
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded")
     if (pid := os.fork()) == 0:
         os._exit(lock.held)
     assert os.waitpid(pid, 0)[1] == 0
