@@ -283,6 +283,15 @@ PERMITTED = {
             )
         )
     ),
+    "It still deletes them once the servers are back": lambda c: (
+        c.name.startswith("pottery")
+        and c.fast
+        and c.verb == "release"
+        and c.unreachable
+        and c.held_before
+        and c.theirs == c.ours == "QuorumIsImpossible"
+        and set(c.differing_owners()) == {(c.step.who, None)}
+    ),
     "the repeated release succeeds even if the key is gone": lambda c: (
         c.fast
         and c.verb == "release"
