@@ -4,13 +4,26 @@ import pytest
 from support.plans import started
 from support.renewers import MaintenanceThread
 from support.situations import acquired, away, heal
-from support.world import MS, World, name_of
+from support.world import (
+    MS,
+    T0,
+    World,
+    commands,
+    connect,
+    end_lingering,
+    make_engine,
+    name_of,
+    set_round,
+    take,
+)
 
 from redlock_fast._locking.by_token import release_token
 from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.renewal.extend import extend_one
 from redlock_fast._locking.renewal.repair_plans import repair_key
 from redlock_fast._locking.request import Request
+from redlock_fast._protocol.round.round import single_round
+from redlock_fast._protocol.wire.commands import ACQUIRE
 
 LAST = 0b100
 
@@ -232,3 +245,22 @@ def test_masters_that_refused_the_lock_vote_once_they_have_stored_its_repairs():
         assert world.values().count(hold.token) == 4 + i
     world.settle(10)
     assert away(world, 3, 4).extend(hold, 60_000)
+
+
+@pytest.mark.parametrize("down", range(3))
+def test_every_connected_master_can_take_a_repair_and_no_other(down):
+    engine = make_engine(3)
+    for i in {0, 1, 2} - {down}:
+        connect(engine, i)
+    assert engine.topology.ready_for(b"k", T0) == 0b111 & ~(1 << down)
+
+
+def test_a_round_for_other_masters_does_not_hide_one_that_awaits_a_connection():
+    engine = make_engine(3)
+    for i in 0, 1:
+        connect(engine, i)
+    end_lingering(engine)
+    engine.start(set_round(3, b"awaits"), T0)
+    engine.start(single_round(ACQUIRE, 3, b"repaired", b"t", 1000, 0b011), T0)
+    connect(engine, 2)
+    assert [words[1] for words in commands(take(engine, 2))] == [b"awaits"]
