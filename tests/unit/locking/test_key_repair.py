@@ -260,7 +260,8 @@ def test_a_round_for_other_masters_does_not_hide_one_that_awaits_a_connection():
     for i in 0, 1:
         connect(engine, i)
     end_lingering(engine)
-    engine.start(set_round(3, b"awaits"), T0)
-    engine.start(single_round(ACQUIRE, 3, b"repaired", b"t", 1000, 0b011), T0)
+    rounds = set_round(3, b"awaits"), single_round(ACQUIRE, 3, b"repaired", b"t", 1000, 0b011)
+    for round in rounds:
+        engine.start(round, T0)
     connect(engine, 2)
     assert [words[1] for words in commands(take(engine, 2))] == [b"awaits"]
