@@ -51,6 +51,22 @@ def test_each_name_goes_straight_to_its_primary(api, cluster, client):
     assert (state["state"], state["errors"], state["reconnects"]) == ("ready", {}, 0)
 
 
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_call_that_waits_at_a_replaced_node_goes_to_the_new_primary(api):
+    with LocalCluster(3, replicas=1) as servers:
+        old = servers.primary_of("{a}")
+        new = next(node for node in servers.nodes if node.command("ROLE")[2] == old.port)
+        client = api.client([servers.url])
+        assert not api.call(client.locked, "{a}")
+        old.pause()
+        call = api.start(client.acquire, "{a}", HOUR, wait=0)
+        new.command("CLUSTER", "FAILOVER", "TAKEOVER")
+        assert call.result(10)
+        assert new.command("EXISTS", "{a}")
+        api.close(client)
+
+
 def test_a_batch_is_split_by_node(api, cluster, make_client):
     client = make_client([cluster], warm=False)
     names = [f"order:{i}" for i in range(5000)]

@@ -118,6 +118,18 @@ class Cluster:
         return self.engine.topology.lost_ttl_ms(key, b"t", T0)
 
 
+@pytest.mark.parametrize("kind", [ACQUIRE, EXTEND, OWNED])
+def test_a_round_that_awaits_a_replaced_node_may_be_repeated_on_the_new_primary(kind):
+    cluster = Cluster()
+    cluster.wait(4990)
+    round = cluster.start(kind)
+    assert cluster.sent(A)
+    cluster.found["slots"] = ((0, 16383, (HOST, B)),)
+    while (HOST, A) in cluster.endpoints and not round.ended:
+        cluster.wait(10)
+    assert (round.verdict(), outcome(round), round.may_retry) == (NO_QUORUM, "MOVED", True)
+
+
 # -- redirects -------------------------------------------------------------------------------------
 
 
