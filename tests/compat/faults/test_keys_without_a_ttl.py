@@ -199,6 +199,39 @@ def test_a_release_follows_its_client_to_a_new_primary():
             close_client(each)
 
 
+@pytest.mark.extra
+def test_a_release_follows_the_fast_client_to_a_new_primary_that_its_own_has_not_found():
+    with LocalSentinel(sentinels=1) as group:
+        sentinel = redis.Sentinel([("127.0.0.1", group.sentinels[0].port)])
+        client = sentinel.master_for(group.service)
+        old, new = group.nodes if group.nodes[0] is group.primary else reversed(group.nodes)
+
+        def locks_on_new_primary():
+            assert redis_lock.Lock(client, name := f"probe:{time.time_ns()}", 60).acquire()
+            return new.command("EXISTS", name)
+
+        assert client.set("old", 1)
+        with redis_lock.Lock(client, "first", 10):
+            new.command("REPLICAOF", "NO", "ONE")
+        group.sentinels[0].command("SENTINEL", "REMOVE", group.service)
+        group.sentinels[0].command("SENTINEL", "MONITOR", group.service, "127.0.0.1", new.port, 1)
+        eventually(locks_on_new_primary, 15)
+        passed, known = redis_lock.Lock(client, "a"), python_redis_lock.Lock(client, "b")
+        assert passed.acquire()
+        assert known.acquire()
+        assert known.id
+        time.sleep(0.2)
+        assert client.info()["tcp_port"] == old.port
+        assert new.command("EXISTS", "a", "lock:b") == 2
+        redis_lock.Lock(client, "a").do_release(passed.local.token)
+        known.release()
+        assert new.command("EXISTS", "a", "lock:b") == 0
+        with pytest.raises(redis.exceptions.LockNotOwnedError):
+            redis_lock.Lock(client, "a").do_release(passed.local.token)
+        for each in client, *sentinel.sentinels:
+            close_client(each)
+
+
 # -- shared lock objects ---------------------------------------------------------------------------
 
 
