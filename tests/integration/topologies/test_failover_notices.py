@@ -100,12 +100,56 @@ def test_a_call_just_after_the_promotion_goes_to_the_new_primary(api, make_clien
         client.close()
 
 
-def promote(servers):
+def promote(servers, leader=0):
     """Begin a bare failover. Returns the new primary, before any Sentinel names it."""
     new = servers.nodes[1]
-    servers.sentinels[0].command("SENTINEL", "FAILOVER", "locks")
+    servers.sentinels[leader].command("SENTINEL", "FAILOVER", "locks")
     eventually(lambda: is_primary(new))
     return new
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+@pytest.mark.versions
+@pytest.mark.parametrize("leader", [0, 2])
+def test_a_client_that_connects_after_the_promotion_uses_the_new_primary(api, url_of, leader):
+    with LocalSentinel() as servers:
+        old, new = steady(servers).nodes
+        url = url_of(servers.sentinels)
+        promote(servers, leader)
+        client = api.client([url])
+        assert api.call(client.acquire, "res", HOUR, wait=0)
+        assert (old.command("EXISTS", "res"), new.command("EXISTS", "res")) == (0, 1)
+        api.close(client)
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_new_client_awaits_a_leader_that_replies_just_after_the_majority(make_proxy):
+    with LocalSentinel() as servers:
+        proxy = make_proxy(steady(servers).sentinels[0])
+        proxy.up.delay_ms = 5
+        hosts = ",".join(f"127.0.0.1:{each.port}" for each in (proxy, *servers.sentinels[1:]))
+        new = promote(servers)
+        with Redlock(f"redis+sentinel://{hosts}/locks") as client:
+            assert client.acquire("res", HOUR, wait=0)
+            assert new.command("EXISTS", "res")
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_an_extension_and_a_transfer_just_after_the_promotion_are_kept(api):
+    with LocalSentinel() as servers:
+        client = api.client([steady(servers).url])
+        extended, detached = (api.call(client.acquire, name, 30_000) for name in "ab")
+        assert api.call(detached.extend)  # so its detach has to replace the token
+        eventually(lambda: len(servers.nodes[1].keys()) == 2 and subscribers(servers) == [1, 1, 1])
+        new = promote(servers)
+        extension, transfer = api.start(extended.extend, HOUR), api.start(detached.detach)
+        assert extension.result(10)
+        assert new.command("PTTL", "a") > 30_000
+        assert transfer.result(10).encode() == new.command("GET", "b")
+        api.close(client)
 
 
 @pytest.mark.extra

@@ -1,5 +1,10 @@
 from typing import NoReturn, final, type_check_only
 
+CALL: int
+DELETE: int
+REPAIR: int
+ROUTINE: int
+
 @type_check_only
 class Timer:
     restarted_at: int
@@ -28,6 +33,7 @@ class Round:
     def next_check_at(self) -> int: ...
     @property
     def give_up_at(self) -> int: ...
+    purpose: int
     is_repeated: bool
     follows_break: bool
     @property
@@ -35,6 +41,7 @@ class Round:
     @property
     def silent_quorum(self) -> bool: ...
     may_retry: bool
+    met_notice: bool
     is_connecting: bool
     ended: bool
     min_fence: int
