@@ -207,7 +207,8 @@ def test_a_release_follows_the_fast_client_to_a_new_primary_that_its_own_has_not
         old, new = group.nodes if group.nodes[0] is group.primary else reversed(group.nodes)
 
         def locks_on_new_primary():
-            assert redis_lock.Lock(client, name := f"probe:{time.time_ns()}", 60).acquire()
+            name = f"probe:{time.time_ns()}"
+            assert redis_lock.Lock(client, name, 60).acquire()
             return new.command("EXISTS", name)
 
         assert client.set("old", 1)

@@ -138,6 +138,26 @@ def test_a_new_client_awaits_a_leader_that_replies_just_after_the_majority(make_
 
 @pytest.mark.extra
 @pytest.mark.timing
+def test_a_stuck_failover_delays_a_client_once_however_often_it_subscribes(url_of):
+    with LocalSentinel(sentinels=1) as servers:  # with TLS, each lookup then has a new connection
+        leader = steady(servers).sentinels[0]
+        leader.command("SENTINEL", "SET", "locks", "failover-timeout", 20_000)
+        servers.nodes[1].command("ACL", "SETUSER", "default", "-slaveof", "-replicaof")
+        leader.command("SENTINEL", "FAILOVER", "locks")
+        eventually(lambda: b"wait_promotion" in leader.command("SENTINEL", "MASTER", "locks"))
+        with Redlock(url_of(servers.sentinels)) as client:
+            began = time.monotonic()
+            pair(client)
+            assert 2 < time.monotonic() - began < 5
+            for _ in range(30):
+                time.sleep(0.1)
+                began = time.monotonic()
+                pair(client)
+                assert time.monotonic() - began < 1
+
+
+@pytest.mark.extra
+@pytest.mark.timing
 def test_an_extension_and_a_transfer_just_after_the_promotion_are_kept(api):
     with LocalSentinel() as servers:
         client = api.client([steady(servers).url])
