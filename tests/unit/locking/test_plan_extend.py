@@ -399,6 +399,35 @@ def test_a_renewal_that_overtakes_a_shorter_extension_does_not_restore_the_longe
     assert hold.deadline_ns < world.masters[0].keys[b"k"][1]
 
 
+def overtaken_extension():
+    """Extend a renewed lock from 3 s to a minute, and let a renewal overtake that round."""
+    world, hold = acquired(1, ttl_ms=3000)
+    keeper = MaintenanceThread(world)
+    keeper.add(hold)
+    round = world.next_round(plan := started(extend_one(world.session, hold, 60_000)))
+    return world, hold, keeper, plan, round
+
+
+def test_the_ttl_of_a_cancelled_extension_does_not_last_although_a_renewal_has_carried_it():
+    world, hold, keeper, plan, _ = overtaken_extension()
+    keeper.work(1800)
+    assert world.masters[0].pttl(b"k", world.now) > 3000 * MS  # this may be an old primary
+    plan.close()
+    keeper.work(200)
+    assert hold.ttl_ms == 3000
+    assert 2000 * MS < hold.deadline_ns - world.now < 3000 * MS
+
+
+def test_an_extension_that_is_judged_after_the_renewal_that_has_overtaken_it_sets_the_ttl():
+    world, hold, keeper, plan, round = overtaken_extension()
+    world.run_round(round)
+    keeper.work(1800)
+    assert world.run(rest_of(plan, world))
+    keeper.work(4000)
+    assert hold.ttl_ms == 60_000
+    assert world.masters[0].pttl(b"k", world.now) > 56_000 * MS
+
+
 def test_a_max_hold_that_is_raised_during_an_extension_applies_to_the_renewals_after_it():
     world, hold = acquired(1)
     keeper = MaintenanceThread(world)
