@@ -23,6 +23,7 @@ cdef class BaseClient(ClientLifecycle):
     @cython.locals(own=BaseLock)
     cdef BaseLock _own(self, object lock)
     cdef list _holds(self, list locks)
+    cdef bint _confirms(self, Hold hold, confirm) except -1
 
     @cython.locals(lock=BaseLock, kind=type)
     cdef BaseLock _wrap(self, Hold hold)

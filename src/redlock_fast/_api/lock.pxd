@@ -16,13 +16,13 @@ cdef class Droppable(LockView):
 cdef class BaseLock(Droppable):
     cdef readonly object _client
     cdef object _name, _on_lost, _on_group_lost, _caller, _site
-    cdef BaseLock _claim
 
     cdef bint _is_unended(self) except -1
     cpdef bint _is_open(self) except -1
-
-    @cython.locals(now=int64_t, left=int64_t)
     cpdef int64_t _left_ns(self) except -1
+
+    @cython.locals(now=int64_t)
+    cdef int64_t _left_ns_of(self, Hold hold) except -1
     cdef int _check_outermost(self) except -1
     cpdef _track_new(self, bint renew, int64_t max_hold_ns)
     cpdef _track_expiry(self, bint renew, int64_t max_hold_ns)

@@ -90,8 +90,9 @@ class Hold:
         fence: its fencing token, or 0.
         expiry: made when it is first tracked or extended.
         view_ref: its `LockView`, weakly referenced, so that renewal stops if the program drops it.
+            The program never has that of a claim, which is kept until the adopted lock ends.
         end_waits: notified when the lock ends, or its deadline is lowered.
-        claim: the second lock of an `adopted_lock()` block. None once this lock is lost without it.
+        claim: the second lock of an `adopted_lock()` block.
         context: the caller's `contextvars` context, if there is a tracer.
     """
 
@@ -167,6 +168,11 @@ class Hold:
     def longest_ms(self) -> int:
         """Return the longest ttl that the keys may have; even a failed extension may have run."""
         return self.ttl_ms if self.expiry is None else max(self.ttl_ms, self.expiry.ttl_ms)
+
+    def is_release_pending(self, now: int) -> bool:
+        """Return whether no quorum has confirmed the lock's delete, and its key may still exist."""
+        round = self.release_round
+        return round is not None and round.pending(self.release_item) and now < self.deadline_ns
 
     def notify_on_end(self, wait: Wait) -> None:
         """Notify `wait` when the lock ends or its deadline is lowered, until `stop_notifying`."""

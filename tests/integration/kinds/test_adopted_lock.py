@@ -61,6 +61,7 @@ def check_one_adopter(api, one, other):
     assert ended.value.resource == NAME
     assert not waiter.entered.done()
     assert not block.lock.lost
+    assert [api.call(client.stats)["lost"] for client in (one, other)] == [0, 0]
 
 
 def test_a_duplicate_is_refused_during_the_block_and_after_it(api, masters):
@@ -161,6 +162,52 @@ def test_a_block_that_hangs_after_detach_does_not_keep_the_next_adopter_out(api,
     assert adopt(api, api.client([server]), api.call(block.lock.detach), wait=5000) == "done"
     block.leave()
     assert api.call(client.stats)["lost"] == 0
+
+
+ENDS = {
+    "release": lambda client, lock: lock.release(),
+    "unconfirmed": lambda client, lock: lock.release(confirm=False),
+    "release_many": lambda client, lock: client.release_many([lock]),
+    "release_token": lambda client, lock: client.release_token(NAME, lock.token),
+    "stop_renewal": lambda client, lock: client.stop_renewal(lock),
+}
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+@pytest.mark.parametrize("end", ENDS.values(), ids=ENDS)
+def test_a_block_that_goes_on_after_its_lock_does_not_keep_the_next_job_out(api, server, end):
+    client = api.client([server])
+    options = {"cancel": False} if api.module is redlock_fast.asyncio else {}
+    first = api.block(client.adopted_lock(NAME, detached(api, client), 1000, **options))
+    api.call(end, client, first.lock)
+    second = api.block(client.adopted_lock(NAME, detached(api, client), HOUR, wait=5000))
+    assert second.lock.held
+    assert api.call(client.stats)["lost"] == first.lock.lost
+    with pytest.raises(LockLost) if first.lock.lost else contextlib.nullcontext():
+        first.leave()
+    assert server.command("EXISTS", NAME, CLAIM) == 2
+    second.leave()
+    assert server.command("EXISTS", NAME, CLAIM) == 0
+
+
+def test_release_many_waits_for_an_adopted_lock_as_release_does(api, server):
+    client = api.client([server], confirm_release=False)
+    plain = api.call(client.acquire, "plain", HOUR)
+    lock = api.block(client.adopted_lock(NAME, detached(api, client), HOUR)).lock
+    vacate([server], NAME)  # only a call that waits can learn of this
+    assert api.call(client.release_many, [plain, lock]) == [True, False]
+
+
+def test_the_second_lock_is_renewed_for_as_long_as_the_program_keeps_the_first(server, caplog):
+    with Redlock(server.url) as client:
+        token = client.acquire(NAME, HOUR).detach()
+        lock = client.adopted_lock(NAME, token, HOUR).__enter__()  # this drops the context
+        assert lock.held
+        assert not caplog.messages
+        del lock
+        assert len(caplog.messages) == 2
+        assert all("was dropped without a release" in each for each in caplog.messages)
 
 
 @pytest.mark.parametrize("how", ["deleted", "lose"])

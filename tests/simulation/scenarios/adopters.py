@@ -5,8 +5,9 @@ from collections import Counter
 from support.world import MS
 
 from redlock_fast._locking import transfer
+from redlock_fast._locking.batch import first_lost
 from redlock_fast._locking.hold import HELD, LOST
-from redlock_fast._locking.kinds.adopter import adopt_alone
+from redlock_fast._locking.kinds.adopter import adopt_alone, settle_claim
 from redlock_fast._protocol.round.rules import FOREVER
 from redlock_fast.errors import LockEnded, NotAcquired
 from simulation import faults, program, verbs
@@ -32,7 +33,7 @@ class Adopted(program.Lock):
     def _report_lost(self, reason):
         super()._report_lost(reason)
         self.claim.watched = False  # it is left to expire
-        self.client.world.counts["loss of a claim"] += self.hold.claim is not None
+        self.client.world.counts["loss of a claim"] += self.claim.hold.state is LOST
 
 
 @verbs.verb
@@ -59,7 +60,7 @@ def _pass_on(lock):
 
 @verbs.verb
 def adopted_lock(client, random):
-    """A block for one of the last tokens, which may release its lock or detach it again."""
+    """A block for one of the last tokens, which may go on after it has ended its lock."""
     world, since_ns = client.world, client.world.now
     if not world.sent:
         return
@@ -78,27 +79,42 @@ def adopted_lock(client, random):
         yield from program.sleep(client, random.choice([0, 1, 20, 400]) * MS)
         if random.random() < 0.6 and lock.is_held():
             yield from _pass_on(lock)
+        elif random.random() < 0.3 and lock.is_held():
+            yield from _release(lock)
+        else:
+            return
+        if hold.state is not HELD and claim.expiry.renewed:
+            world.fail("a claim is renewed after the end of its adopted lock")
+        yield from program.sleep(client, random.choice([0, 0, 400]) * MS)
     finally:
         client.start(_exit(lock)).endless = True
+
+
+def _release(lock):
+    hold, deleting = lock.hold, lock.client.world.deleting
+    is_deleted = hold.state is HELD
+    deleting[lock.secret] += is_deleted
+    try:
+        yield from program.release(lock, True)
+    finally:
+        lock.claim.watched = False  # it is not renewed any more
+    if is_deleted and hold.release_round and not hold.release_round.pending(0):
+        deleting[lock.secret] -= lock.claim.is_held()
 
 
 def _exit(lock):
     """The steps of `kinds.Adoption`."""
     client, hold, claim = lock.client, lock.hold, lock.claim
     world, session = client.world, client.session
-    if hold.state is HELD and not claim.is_held():
-        session.lose(claim.hold, "expired")
     if hold.state is HELD:
-        world.deleting[lock.secret] += 1
+        first_lost(session, [claim.hold])
     try:
-        yield from program.release(lock, True)
-        if hold.release_round is not None and hold.release_round.pending(0):
-            world.counts["claim left to expire"] += 1
-            world.orphans.add(claim.secret)
-            if session.begin_detach(claim.hold) is not None:
-                session.finish_detach(claim.hold, "")
-        if hold.release_round is not None and claim.is_held():
-            world.deleting[lock.secret] -= 1
+        yield from _release(lock)
+        if claim.hold.state is HELD:
+            settle_claim(session, hold, True)
+            if claim.hold.state is not HELD:
+                world.counts["claim left to expire"] += 1
+                world.orphans.add(claim.secret)
     finally:
         client.start(program.release(claim, True))
 

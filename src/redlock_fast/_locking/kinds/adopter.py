@@ -4,10 +4,10 @@ The claim is acquired before the adoption begins, and released after the adopted
 If those rounds overlapped, a duplicate could adopt a key that is about to be deleted.
 """
 
-from typing import Final
+from typing import Final, cast
 
 from redlock_fast._locking.batch import first_lost, release_many, send_releases
-from redlock_fast._locking.hold import CLAIM_SUFFIX, Hold
+from redlock_fast._locking.hold import CLAIM_SUFFIX, RELEASED, Hold
 from redlock_fast._locking.kinds.group import acquire_all
 from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.request import Request
@@ -51,3 +51,25 @@ def adopt_alone(
         if isinstance(error, RedlockError):
             error.resource = name
         raise
+
+
+def settle_claim(session: Session, hold: Hold, has_waited: bool) -> None:
+    """Leave the claim's key to expire if it already has, or if the lock's delete may come late.
+
+    The block calls this between the release of its lock, `hold`, and that of the claim.
+
+    Args:
+        has_waited: false if that was interrupted. The claim is then deleted right behind the lock.
+    """
+    claim = cast(Hold, hold.claim)
+    now = session.deadlines.refresh(claim)
+    stays = now >= claim.deadline_ns or (has_waited and hold.is_release_pending(now))
+    if stays and session.begin_detach(claim) is not None:
+        session.finish_detach(claim, "")
+
+
+def lose_with_claim(session: Session, hold: Hold) -> bool:
+    """Return whether a released lock is lost, as its claim's release has found that key gone."""
+    if is_lost := cast(Hold, hold.claim).reason == "foreign" and hold.state is RELEASED:
+        session.lose_released(hold)
+    return is_lost
