@@ -47,10 +47,27 @@ def test_a_truth_test_of_a_context_that_nothing_can_enter_raises(api, masters, m
 
 
 @pytest.mark.parametrize("source", ["lock = {}\n if lock: ran()", "if lock := {}: ran()"])
-def test_any_truth_test_of_try_lock_raises(api, masters, source):
+def test_any_truth_test_of_try_lock_before_its_entry_raises(api, masters, source):
     with pytest.raises(TypeError, match="neither true nor false"):
         source = source.format("client.try_lock('res')")
         warnings_of(api, source, client=api.client(masters), ran=pytest.fail)
+
+
+@every_kind
+def test_a_teardown_can_test_a_context_that_was_entered(api, masters, make):
+    source = """contexts = [make(client)]
+ async with contexts[0]:
+  assert contexts[0]
+ bool(contexts.pop())"""
+    assert not warnings_of(api, source, client=api.client(masters), make=make)
+
+
+def test_an_entered_try_lock_context_is_true_only_while_its_block_has_the_lock(api, masters):
+    source = """first, second = client.try_lock('res'), client.try_lock('res')
+ async with first as _, second as _:
+  assert first and not second
+ assert not first"""
+    assert not warnings_of(api, source, client=api.client(masters))
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "try"])
