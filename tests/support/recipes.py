@@ -1,4 +1,4 @@
-"""Runs the programs of docs/guides/web.md and recipes.md.
+"""Runs the programs of docs/guides/web.md, recipes.md and transfers.md.
 
 Files and commands come from the page. Only the server's URL and the `...` placeholders for the
 user's work are replaced. Most of that work reports its start to a second Redis server, the *desk*,
@@ -23,7 +23,8 @@ from support.helpers import eventually
 from redlock_fast.testing import LocalMaster, MakeLocalMasters
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGES = "".join((DOCS / "guides" / name).read_text() for name in ("web.md", "recipes.md"))
+NAMES = "web.md", "recipes.md", "transfers.md"
+PAGES = "".join((DOCS / "guides" / name).read_text() for name in NAMES)
 FILE = re.compile(r"^<!-- file: (\S+) -->\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 FILES = dict(FILE.findall(PAGES))
 COMMANDS = re.findall(r"^```sh\n(.*)\n```$", PAGES, re.MULTILINE)

@@ -5,6 +5,7 @@ import contextlib
 import math
 import queue
 import random
+import re
 import signal
 import sys
 import time
@@ -24,6 +25,7 @@ from support.helpers import (
     vacate,
 )
 from support.interrupts import ignore_in_other_finalizers
+from support.recipes import DOCS
 
 import redlock_fast.asyncio
 from redlock_fast import ClosedError, LockEnded, LockLost, NoQuorum, NotAcquired, Redlock
@@ -124,6 +126,32 @@ def test_a_body_that_raises_releases_the_lock(api, server):
     with pytest.raises(ZeroDivisionError):
         adopt(api, client, detached(api, client), lambda: 1 / 0)
     assert server.keys() == []
+
+
+def test_the_manuals_worker_keeps_its_lock_for_the_next_delivery_when_it_is_stopped(server):
+    page = (DOCS / "guides/transfers.md").read_text()
+    with Redlock(server.url) as client:
+        names = {"client": client, "TTL": HOUR}
+        exec(re.search(r"^def run\(.*?(?=```)", page, re.DOTALL | re.MULTILINE)[0], names)
+        token = client.acquire(NAME, HOUR).detach()
+        with pytest.raises(SystemExit):
+            names["run"](NAME, token, sys.exit)
+        assert server.keys() == [NAME.encode()]
+        names["run"](NAME, token, lambda: None)
+    assert server.keys() == []
+
+
+def test_an_expired_token_gets_not_acquired_while_a_later_one_is_adopted(api, server):
+    client = api.client([server])
+    expired = detached(api, client)
+    vacate([server], NAME)
+    block = api.block(client.adopted_lock(NAME, detached(api, client), HOUR))
+    assert block.lock.held
+    with pytest.raises(NotAcquired):
+        adopt(api, client, expired, pytest.fail, wait=0)
+    block.leave()
+    with pytest.raises(LockEnded):
+        adopt(api, client, expired, pytest.fail)
 
 
 def test_a_block_can_pass_its_lock_on(api, server):
