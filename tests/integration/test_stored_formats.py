@@ -51,7 +51,7 @@ def test_format_0_a_key_holds_the_token_of_its_lock(api, server, stored):
     stored.set("job", TOKEN, px=60_000)
     client = api.client([server])
     assert api.call(client.acquire, "job", HOUR, wait=0) is None
-    lock = api.call(client._adopt, "job", TOKEN, HOUR)
+    lock = api.block(client.adopted_lock("job", TOKEN, HOUR)).lock
     assert (stored.get("job"), stored.pttl("job") > 60_000) == (TOKEN, True)
     assert api.call(lock.release)
     assert api.call(client.acquire, "job", HOUR).token == stored.get("job")

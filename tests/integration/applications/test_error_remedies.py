@@ -306,7 +306,8 @@ def test_after_no_quorum_a_held_lock_is_extended_and_detached(api, server, outag
     server.command("ACL", "SETUSER", "default", "+@all")
     assert held
     assert api.call(lock.extend)
-    assert api.call(api.client([server])._adopt, "res", api.call(lock.detach), HOUR)
+    token = api.call(lock.detach)
+    assert api.block(api.client([server]).adopted_lock("res", token, HOUR)).lock.held
 
 
 def test_after_no_quorum_from_detach_a_lock_that_is_not_held_is_released(api, server):

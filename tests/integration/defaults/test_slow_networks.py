@@ -104,8 +104,9 @@ async def methods(facade, program):
 async def by_token(facade, program):
     client, name, call = program.closing(facade.Redlock(program.urls)), program.name, program.call
     lock = await call(client.acquire, name, TTL_MS)
-    token = await call(lock.detach)
-    assert await call(client._adopt, name, token, TTL_MS)
+    context = client.adopted_lock(name, await call(lock.detach), TTL_MS)
+    token = await call((await program.enter(context)).detach)
+    await program.exit(context)
     assert await call(client.release_token, name, token)
 
 

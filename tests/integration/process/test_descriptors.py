@@ -109,7 +109,7 @@ try:
     raise AssertionError("granted")
 except NoQuorum:
     pass
-for call in (lambda: client.locked("a"), lambda: client._adopt("a", "0" * 40, 60_000)):
+for call in (lambda: client.locked("a"), client.adopted_lock("a", "0" * 40, 60_000).__enter__):
     try:
         call()
         raise AssertionError("answered")

@@ -138,8 +138,13 @@ def test_a_child_does_not_change_the_token_of_a_lock_that_is_detached(api, maste
 def test_a_child_does_not_adopt_or_release_by_token(api, masters, forks):
     client = api.client(masters)
     token = api.call(api.call(client.acquire, "res", HOUR).detach)
-    assert forks.call(client._adopt, "res", token, HOUR).held
-    all_have(masters, "res", token)
+
+    def body():
+        if forks.pipe is None:
+            all_have(masters, "res", token)
+
+    forks.call(api.within, client.adopted_lock("res", token, HOUR), body)
+    token = api.call(api.call(client.acquire, "res", HOUR).detach)
     assert forks.call(client.release_token, "res", token)
 
 

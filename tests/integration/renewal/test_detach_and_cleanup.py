@@ -1,5 +1,7 @@
 """Extensions and background work after a lock has been detached or has ended."""
 
+from contextlib import nullcontext
+
 import pytest
 from support.fakes import RESET
 from support.helpers import HOUR, all_have, are_clean, eventually, pttls_of
@@ -18,10 +20,10 @@ def test_a_delayed_extension_cannot_shorten_an_adopted_lock(client, masters, mak
     assert lock.token == token
     all_have(masters, "a", token)
     assert all(0 < pttl <= 5000 for pttl in pttls_of(masters, "a"))
-    adopted = make_client(masters)._adopt("a", token, HOUR)
-    for master in masters:
-        assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
-    assert adopted.release()
+    with make_client(masters).adopted_lock("a", token, HOUR) as adopted:
+        for master in masters:
+            assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
+        assert adopted.release()
 
 
 def test_detach_releases_the_lock_and_raises_if_the_token_cannot_be_replaced(client, masters):
@@ -39,6 +41,9 @@ def test_detach_keeps_a_token_that_the_program_has_read(client):
     token = lock.token
     assert lock.extend()
     assert lock.detach() == token
+    with client.adopted_lock("a", token, 5000) as adopted:
+        assert adopted.extend()
+        assert adopted.detach() == token
 
 
 def test_ended_blocks_are_removed_from_the_renewal_schedule(client):
@@ -63,18 +68,18 @@ def test_detach_replaces_a_known_token_if_an_extension_was_lost(
     client = make_client([proxy])
     lock = client.acquire("a", 5000)
     old = lock.token
-    if is_adopted:
-        lock = client._adopt("a", lock.detach(), 5000)
-    assert lock.extend()
 
     def lose_once(data):
         proxy.up.change = None
         return RESET
 
-    master.command("ACL", "SETUSER", "default", "-client")  # as behind a proxy: no CLIENT KILL
-    proxy.up.change = lose_once
-    assert lock.extend()
-    adopted = make_client([master])._adopt("a", lock.detach(), HOUR)
-    assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
-    assert master.command("PTTL", "a") > 5000
-    assert adopted.release()
+    with client.adopted_lock("a", lock.detach(), 5000) if is_adopted else nullcontext(lock) as lock:
+        assert lock.extend()
+        master.command("ACL", "SETUSER", "default", "-client")  # as behind a proxy: no CLIENT KILL
+        proxy.up.change = lose_once
+        assert lock.extend()
+        token = lock.detach()
+    with make_client([master]).adopted_lock("a", token, HOUR) as adopted:
+        assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
+        assert master.command("PTTL", "a") > 5000
+        assert adopted.release()

@@ -2,11 +2,16 @@
 
 import pytest
 from support.facades import HANG_S
-from support.helpers import HOUR, all_have, eventually, keys_of, ms, occupy, vacate
+from support.helpers import HOUR, all_have, eventually, keys_of, ms, occupy, vacate, values_of
 
 from redlock_fast import LockLost
 
 SOURCES = ["acquire", "acquire_many", "adopt"]
+
+
+def adopt(api, client, token, ttl=HOUR):
+    """Adopt the lock "job" in a block that lasts until the end of the test."""
+    return api.block(client.adopted_lock("job", token, ttl, wait=0)).lock
 
 
 def take(api, client, source, ttl=HOUR):
@@ -15,14 +20,14 @@ def take(api, client, source, ttl=HOUR):
         return api.call(client.acquire_many, ["job"], ttl)[0]
     lock = api.call(client.acquire, "job", ttl, wait=0)
     if source == "adopt":
-        return api.call(client._adopt, "job", api.call(lock.detach), ttl)
+        return adopt(api, client, api.call(lock.detach), ttl)
     return lock
 
 
 def watched(api, client, masters, source):
     """Return a lock that all masters have, and the list of the reasons that `on_lost` gets."""
     lock, reasons = take(api, client, source), []
-    eventually(lambda: all(keys_of(masters)))
+    eventually(lambda: all(values_of(masters, "job")))
     api.call(client.start_renewal, lock, on_lost=lambda _, reason: reasons.append(reason))
     return lock, reasons
 
@@ -35,12 +40,36 @@ def test_a_new_grant_to_the_same_client_ends_the_earlier_lock(api, masters, firs
     vacate(masters, "job")
     if second == "adopt":
         token = api.call(take(api, api.client(masters), "acquire").detach)
-        later = api.call(client._adopt, "job", token, HOUR)
+        if first == "adopt":  # its second lock would keep the next adopter out
+            eventually(lambda: all(values_of(masters, "job:adopter")))
+            vacate(masters, "job:adopter")
+        later = adopt(api, client, token)
     else:
         later = take(api, client, second)
     assert (earlier.lost, later.held) == (True, True)
     assert eventually(lambda: reasons) == ["foreign"]
     assert api.call(client.owned, later)
+
+
+BLOCKS = {
+    "lock": lambda client: client.lock("job", HOUR, wait=0),
+    "lock_all": lambda client: client.lock_all(["job"], HOUR, wait=0),
+}
+
+
+@pytest.mark.parametrize("second", BLOCKS)
+@pytest.mark.parametrize("first", BLOCKS)
+def test_a_new_block_of_the_same_client_ends_the_earlier_block(api, masters, first, second):
+    client = api.client(masters)
+    earlier = api.block(BLOCKS[first](client))
+    assert earlier.lock.held
+    eventually(lambda: all(keys_of(masters)))
+    vacate(masters, "job")
+    assert api.block(BLOCKS[second](client)).lock.held
+    assert earlier.lock.lost
+    with pytest.raises(LockLost):
+        earlier.leave()
+    assert api.call(client.locked, "job")
 
 
 def test_a_writers_grant_ends_the_same_clients_readers_and_the_reverse(api, masters):
@@ -68,6 +97,26 @@ def test_a_new_grant_after_an_expiry_reports_no_loss(api, masters):
     assert (spent.held, client.stats()["lost"]) == (False, 0)
 
 
+@pytest.mark.parametrize("after", ["release", "detach", "reader"])
+def test_a_new_grant_after_a_release_or_a_detach_or_beside_a_reader_reports_no_loss(
+    api, masters, caplog, after
+):
+    client = api.client(masters)
+    if after == "release":
+        earlier = take(api, client, "acquire_many")
+        waiter = api.start(client.acquire, "job", HOUR, wait=HANG_S * 1000)
+        eventually(lambda: api.call(client.stats)["waiting"])
+        assert api.call(earlier.release)
+        later = waiter.result(HANG_S)
+    elif after == "detach":
+        earlier = take(api, client, "acquire")
+        later = adopt(api, client, api.call(earlier.detach))
+    else:
+        earlier, later = (api.block(client.read_lock("job", HOUR)).lock for _ in range(2))
+    assert (earlier.lost, later.held) == (False, True)
+    assert (api.call(client.stats)["lost"], "was lost" in caplog.text) == (0, False)
+
+
 # -- queries and releases by token
 
 
@@ -87,7 +136,7 @@ def test_release_token_ends_a_lock_beside_an_expired_one_of_its_name(api, master
 def test_release_token_ends_both_locks_if_a_client_has_adopted_its_own(api, masters):
     client = api.client(masters)
     lock = take(api, client, "acquire")
-    adopted = api.call(client._adopt, "job", lock.token, HOUR)
+    adopted = adopt(api, client, lock.token)
     assert (lock.held, adopted.held) == (True, True)
     assert api.call(client.release_token, "job", lock.token)
     assert (lock.lost, adopted.lost) == (True, True)

@@ -65,7 +65,7 @@ def test_a_detach_that_a_replica_answers_leaves_the_lock_to_be_adopted(api, addr
     address.stray(client, api.call)
     token = api.call(lock.detach)
     address.come_back(client, api.call)
-    assert api.call(client._adopt, "job", token, HOUR)
+    assert api.block(client.adopted_lock("job", token, HOUR)).lock.held
 
 
 def test_a_replica_that_shows_another_holder_ends_the_lock(api, address):

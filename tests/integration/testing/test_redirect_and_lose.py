@@ -65,7 +65,7 @@ KINDS = {
     "reentrant": lambda client, enter: enter(client.lock("a", reentrant=True)),
     "batch": lambda client, enter: enter(client.acquire_many(["a", "b"], 60_000)[0]),
     "adopted": lambda client, enter: enter(
-        client._adopt("a", client.acquire("a", 60_000).detach(), 60_000)
+        client.adopted_lock("a", client.acquire("a", 60_000).detach(), 60_000)
     ),
     "group": lambda client, enter: enter(client.lock_all(["a", "b"])),
     "permit": lambda client, enter: enter(client.semaphore("a", 3)),

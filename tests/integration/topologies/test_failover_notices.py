@@ -277,7 +277,7 @@ def test_no_call_succeeds_on_the_old_primary_while_lookups_hang(api, masters, se
         api.start(api.within, client.read_lock("readers", wait=0), list),
         api.start(extended.extend, 2 * HOUR),
         api.start(detached.detach),
-        api.start(client._adopt, "c", token, 2 * HOUR),
+        api.start(api.within, client.adopted_lock("c", token, 2 * HOUR, wait=0), list),
     ]
     for call in calls:
         with pytest.raises(NoQuorum, match="a failover is under way"):

@@ -87,9 +87,11 @@ def test_detach_and_adopt_transfer_a_lock_on_each_topology(topology, api):
     giver, taker = api.client([topology]), api.client([topology])
     lock = api.call(giver.acquire, "res", HOUR)
     assert api.call(lock.extend)
-    adopted = api.call(taker._adopt, "res", api.call(lock.detach), HOUR)
+    block = api.block(taker.adopted_lock("res", api.call(lock.detach), HOUR))
+    assert block.lock.held
     assert not api.call(giver.acquire, "res", HOUR, wait=0)
-    assert api.call(adopted.release)
+    assert api.call(block.lock.release)
+    block.leave()
     eventually(lambda: are_clean(topology.nodes))
 
 

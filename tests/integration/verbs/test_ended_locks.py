@@ -6,7 +6,7 @@ import pytest
 from support.facades import HANG_S
 from support.helpers import HOUR, eventually, ms, pttls_of, vacate, values_of
 
-from redlock_fast import LockLost
+from redlock_fast import LockEnded, LockLost
 
 
 def pass_on(api, client, first, end):
@@ -22,7 +22,8 @@ def assert_powerless(api, masters, client, old, new):
     assert token == old.token != new.token
     assert len(bytes.fromhex(token)) == 20
     for each in client, api.client(masters):
-        assert api.call(each._adopt, name, token, 1000) is None
+        with pytest.raises(LockEnded):
+            api.call(api.within, each.adopted_lock(name, token, 1000, wait=5000), pytest.fail)
         assert not api.call(each.release_token, name, token)
     assert not api.call(old.extend, 1000)
     assert api.call(client.extend_many, [old], 1000) == [False]
@@ -68,7 +69,8 @@ def test_a_released_expired_lost_or_detached_lock_cannot_affect_the_next_holder(
     if how == "token read":
         assert old.token
     elif how == "adopted":
-        holder = api.call(client._adopt, "job", api.call(old.detach), HOUR)
+        block = api.block(client.adopted_lock("job", api.call(old.detach), HOUR))
+        holder = block.lock
 
     def end():
         if how == "batch":
@@ -80,7 +82,9 @@ def test_a_released_expired_lost_or_detached_lock_cannot_affect_the_next_holder(
         elif how == "lost":
             vacate(masters, "job")
             api.call(old.extend)
+        elif how == "adopted":
+            block.leave()
         else:
-            api.call(holder.release)
+            api.call(old.release)
 
     assert_powerless(api, masters, client, old, pass_on(api, client, holder, end))

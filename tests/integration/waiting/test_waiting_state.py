@@ -27,7 +27,7 @@ def end(api, masters, client, lock, how):
         case "detach":
             api.call(client.release_token, name, api.call(lock.detach))
         case "adopt":
-            api.call(api.call(client._adopt, name, lock.token, HOUR).release)
+            api.call(api.within, client.adopted_lock(name, lock.token, HOUR), list)
         case "expiry":
             api.call(lock.extend, ms(20))
         case "loss":
