@@ -5,8 +5,6 @@ from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.session cimport Session
 from redlock_fast._protocol.round.rules cimport ns_of
 
-cdef int64_t _GAIN
-
 cdef class Batch:
     cdef readonly tuple group
     cdef readonly list holds
