@@ -132,12 +132,17 @@ def test_the_manuals_worker_keeps_its_lock_for_the_next_delivery_when_it_is_stop
     page = (DOCS / "guides/transfers.md").read_text()
     with Redlock(server.url) as client:
         names = {"client": client, "TTL": HOUR}
+        names |= {"suppress": contextlib.suppress, "RedlockError": redlock_fast.RedlockError}
         exec(re.search(r"^def run\(.*?(?=```)", page, re.DOTALL | re.MULTILINE)[0], names)
         token = client.acquire(NAME, HOUR).detach()
         with pytest.raises(SystemExit):
             names["run"](NAME, token, sys.exit)
         assert server.keys() == [NAME.encode()]
         names["run"](NAME, token, lambda: None)
+        assert server.keys() == []
+        token = client.acquire(NAME, HOUR).detach()
+        with pytest.raises(SystemExit):  # also if `detach` finds the lock lost
+            names["run"](NAME, token, lambda: sys.exit(client.release_token(NAME, token)))
     assert server.keys() == []
 
 
