@@ -399,23 +399,29 @@ def test_a_renewal_that_overtakes_a_shorter_extension_does_not_restore_the_longe
     assert hold.deadline_ns < world.masters[0].keys[b"k"][1]
 
 
-def overtaken_extension():
+def overtaken_extension(**renewal):
     """Extend a renewed lock from 3 s to a minute, and let a renewal overtake that round."""
-    world, hold = acquired(1, ttl_ms=3000)
+    world, hold = acquired(1, ttl_ms=3000, timeouts=Timeouts.adaptive())
     keeper = MaintenanceThread(world)
-    keeper.add(hold)
+    keeper.add(hold, **renewal)
     round = world.next_round(plan := started(extend_one(world.session, hold, 60_000)))
     return world, hold, keeper, plan, round
 
 
-def test_the_ttl_of_a_cancelled_extension_does_not_last_although_a_renewal_has_carried_it():
-    world, hold, keeper, plan, _ = overtaken_extension()
-    keeper.work(1800)
-    assert world.masters[0].pttl(b"k", world.now) > 3000 * MS  # this may be an old primary
+@pytest.mark.parametrize("renewal", [{}, {"max_hold_ns": 30_000 * MS}])
+@pytest.mark.parametrize("cancel_ms", [1000, 1450, 1540, 1630, 1800, 4000])
+def test_the_ttl_of_a_cancelled_extension_does_not_count_although_a_renewal_has_carried_it(
+    renewal, cancel_ms
+):
+    world, hold, keeper, plan, _ = overtaken_extension(**renewal)
+    world.masters[0].delay_ns = 100 * MS  # so that some cancellations meet a renewal in flight
+    keeper.work(cancel_ms)
     plan.close()
-    keeper.work(200)
+    for _ in range(20):  # an old primary may have confirmed the longer ttl
+        assert 0 < hold.deadline_ns - world.now < 3000 * MS
+        keeper.work(250)
     assert hold.ttl_ms == 3000
-    assert 2000 * MS < hold.deadline_ns - world.now < 3000 * MS
+    assert world.masters[0].pttl(b"k", world.now) <= 3000 * MS
 
 
 def test_an_extension_that_is_judged_after_the_renewal_that_has_overtaken_it_sets_the_ttl():
@@ -423,6 +429,7 @@ def test_an_extension_that_is_judged_after_the_renewal_that_has_overtaken_it_set
     world.run_round(round)
     keeper.work(1800)
     assert world.run(rest_of(plan, world))
+    assert hold.deadline_ns - world.now > 56_000 * MS
     keeper.work(4000)
     assert hold.ttl_ms == 60_000
     assert world.masters[0].pttl(b"k", world.now) > 56_000 * MS

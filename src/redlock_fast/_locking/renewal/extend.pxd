@@ -37,4 +37,3 @@ cdef class Extension:
 cpdef Extension new_extension(
     Session session, list[Hold] holds, long long ttl_ms, Wait turn, Call call
 )
-cdef bint _is_superseded(Expiry expiry, Round round) except -1
