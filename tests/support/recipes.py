@@ -27,6 +27,7 @@ NAMES = "web.md", "recipes.md", "transfers.md"
 PAGES = "".join((DOCS / "guides" / name).read_text() for name in NAMES)
 FILE = re.compile(r"^<!-- file: (\S+) -->\n```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 FILES = dict(FILE.findall(PAGES))
+assert len(FILES) == len(FILE.findall(PAGES)), "two examples have one file name"
 COMMANDS = re.findall(r"^```sh\n(.*)\n```$", PAGES, re.MULTILINE)
 COMMANDS += [f"python {name}" for name in FILES]
 URL = "redis://127.0.0.1:6379"
