@@ -399,6 +399,16 @@ def test_a_renewal_that_overtakes_a_shorter_extension_does_not_restore_the_longe
     assert hold.deadline_ns < world.masters[0].keys[b"k"][1]
 
 
+def test_renewals_that_overtake_a_shorter_extension_go_on_until_max_hold():
+    world, hold = acquired(1, ttl_ms=60_000)
+    keeper = MaintenanceThread(world)
+    keeper.add(hold, max_hold_ns=61_000 * MS)
+    world.next_round(plan := started(extend_one(world.session, hold, 600)))
+    keeper.work(60_500)
+    assert keeper.told == []
+    plan.close()
+
+
 def overtaken_extension(**renewal):
     """Extend a renewed lock from 3 s to a minute, and let a renewal overtake that round."""
     world, hold = acquired(1, ttl_ms=3000, timeouts=Timeouts.adaptive())
