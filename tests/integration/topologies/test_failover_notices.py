@@ -342,9 +342,12 @@ def test_another_sets_failover_leaves_no_lock_on_a_bare_quorum(masters):
 def test_a_hung_sentinel_takes_no_thread_from_the_lookups_of_new_clients(servers):
     servers.sentinels[2].pause()
     began = time.monotonic()
-    with ExitStack() as stack:
-        for _ in range(80):
-            pair(stack.enter_context(Redlock(servers.url)))
+    with ExitStack() as stack, ThreadPoolExecutor(4) as threads:
+        clients = [Redlock(servers.url) for _ in range(80)]
+        for client in clients:
+            stack.callback(client.close)
+        # Four at a time, because each first lookup awaits the hung Sentinel for 20 ms.
+        assert all(threads.map(Redlock.acquire, clients, map(str, range(80)), [HOUR] * 80))
         assert time.monotonic() < began + 2  # 0.4 s for every eight of them would be 3.6 s
 
 
