@@ -46,7 +46,8 @@ def url(request, masters, make_proxy, tmp_path):
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
     command = [NUTCRACKER, "-c", config, "-a", "127.0.0.1", "-s", str(stats_port), "-v", "0"]
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
+    command += ["-o", tmp_path / "nutcracker.log"]  # only root may write Debian's default log
+    with subprocess.Popen(command) as process:
         try:
             eventually(listens)
             yield f"redis://127.0.0.1:{port}"
