@@ -11,11 +11,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from support.command_line import cli  # noqa: F401
 from support.facades import Tasks
-from support.helpers import HOUR, are_clean, calls_of, eventually
+from support.helpers import HOUR, are_clean, calls_of, closed_port, eventually
 
 from redlock_fast import Redlock
 
 ONCE = {"min_hold": 2 * HOUR, "wait": HOUR}  # a caller that sits out this wait fails its test
+TOKEN = "a" * 40
 
 
 def job(api, client, name="job", **options):
@@ -118,6 +119,36 @@ def test_status_and_list_tell_a_finished_job_from_a_running_one(api, masters, cl
         assert (status, found["verdict"], "finished" in found) == (0, "held", has_finished)
         (line,) = (each for each in cli(masters.urls, "list")[1].splitlines() if name in each)
         assert ("finished" in line.partition(", owner")[0]) == has_finished
+
+
+@pytest.mark.parametrize("acl", ["+pttl", "-pttl"])
+@pytest.mark.parametrize("owner", [None, "web-1"])
+def test_a_job_is_finished_although_a_master_missed_its_mark(api, masters, cli, owner, acl):  # noqa: F811
+    now_ms = time.time_ns() // 10**6
+    label = f" since={now_ms}" + (f" owner={owner}" if owner else "")
+    running, marked = TOKEN + (label if owner else ""), f"{TOKEN}{label} finished={now_ms}"
+    for master, value in zip(masters, (running, marked, marked), strict=True):
+        master.command("SET", "job", value, "PX", 2 * HOUR)
+        master.command("ACL", "SETUSER", "jobs", "on", ">secret", "~*", "&*", "+@all", acl)
+    # The only quorum that replies has one of the two marks.
+    with closed_port() as port:
+        urls = [*masters.urls[:2], f"redis://127.0.0.1:{port}"]
+        client = api.client([url.replace("//", "//jobs:secret@") for url in urls])
+        holder = api.call(client.holder, "job")
+        assert holder.finished
+        assert (holder.owner, holder.since) == (owner, holder.finished)
+        assert job(api, client).result(20) is None
+        assert "finished" in cli(urls, "status", "job", "--json")[1]
+
+
+def test_a_mark_that_an_adoption_has_left_on_one_master_does_not_count(api, masters, cli):  # noqa: F811
+    masters[0].command("SET", "job", f"{TOKEN} since=1000 owner=old finished=2000", "PX", HOUR)
+    for master in masters[1:]:
+        master.command("SET", "job", f"{TOKEN} since=3000 owner=new", "PX", HOUR)
+    holder = api.call(api.client(masters).holder, "job")
+    assert (holder.owner, holder.finished) == ("new", None)
+    found = cli(masters.urls, "status", "job", "--json")[1]
+    assert (found["owner"], "finished" in found) == ("new", False)
 
 
 class Interrupt(Exception):
