@@ -34,8 +34,8 @@ class Forks:
         reports: what each child found wrong, or "".
     """
 
-    def __init__(self, api, masters):
-        self.api = api
+    def __init__(self, api, masters, restart_limit):
+        self.api, self.restart_limit = api, restart_limit
         self.ends = [f" to ('127.0.0.1', {port})" for port in masters.ports]
         self.pipe = None  # in a child: to its parent
         self.known = {}  # in a child: the sockets that it began with
@@ -58,7 +58,23 @@ class Forks:
         return self.api.start(in_thread if self.api.module is redlock_fast else in_task)
 
     def call(self, function, *args, **options):
-        return self.start(function, *args, **options).result(HANG_S)
+        future = self.start(function, *args, **options)
+        self.wait(future.done)
+        return future.result()
+
+    def wait(self, predicate):
+        """Wait until `predicate()` is true. Only time without a new fork counts as a hang.
+
+        A call forks hundreds of times, and each fork is slow in a large or sanitized process.
+        """
+        while True:
+            count = len(self.reports)
+            self.restart_limit()
+            try:
+                return eventually(predicate, HANG_S)
+            except AssertionError:
+                if len(self.reports) == count:
+                    raise
 
     @contextlib.contextmanager
     def _forking(self):
@@ -103,8 +119,8 @@ class Forks:
 
 
 @pytest.fixture
-def forks(api, masters):
-    forks = Forks(api, masters)
+def forks(api, masters, restart_limit):
+    forks = Forks(api, masters, restart_limit)
     yield forks
     assert forks.reports
     assert list(filter(None, forks.reports)) == []
@@ -121,10 +137,10 @@ def test_a_child_does_not_delete_the_keys_of_a_group_that_waits(api, masters, fo
             assert sum(ask(each, "EXISTS", "a") for each in masters) >= 2
 
     block = forks.start(api.within, client.lock_all(["a", "b"], HOUR, wait=HOUR), body)
-    # The call forks 60 times or more before it subscribes, which can take seconds.
-    eventually(lambda: ask(masters[0], "PUBSUB", "NUMSUB", "b:released")[1], HANG_S)
+    forks.wait(lambda: ask(masters[0], "PUBSUB", "NUMSUB", "b:released")[1])
     api.call(blocker.release)
-    block.result(HANG_S)
+    forks.wait(block.done)
+    block.result()
 
 
 def test_a_child_does_not_change_the_token_of_a_lock_that_is_detached(api, masters, forks):
