@@ -65,7 +65,7 @@ class Forks:
     def wait(self, predicate):
         """Wait until `predicate()` is true. Only time without a new fork counts as a hang.
 
-        A call forks hundreds of times, and each fork is slow in a large or sanitized process.
+        A call can fork over 100 times, and each fork is slow in a large or sanitized process.
         """
         while True:
             count = len(self.reports)
