@@ -67,14 +67,10 @@ class Forks:
 
         A call can fork over 100 times, and each fork is slow in a large or sanitized process.
         """
-        while True:
+        while not predicate():
             count = len(self.reports)
             self.restart_limit()
-            try:
-                return eventually(predicate, HANG_S)
-            except AssertionError:
-                if len(self.reports) == count:
-                    raise
+            eventually(lambda count=count: len(self.reports) > count or predicate(), HANG_S)
 
     @contextlib.contextmanager
     def _forking(self):
@@ -138,8 +134,10 @@ def test_a_child_does_not_delete_the_keys_of_a_group_that_waits(api, masters, fo
 
     block = forks.start(api.within, client.lock_all(["a", "b"], HOUR, wait=HOUR), body)
     forks.wait(lambda: ask(masters[0], "PUBSUB", "NUMSUB", "b:released")[1])
-    api.call(blocker.release)
-    forks.wait(block.done)
+    # In asyncio, the release runs on the waiter's thread, so its steps fork too.
+    release = api.start(blocker.release)
+    forks.wait(lambda: release.done() and block.done())
+    release.result()
     block.result()
 
 
