@@ -145,7 +145,10 @@ def test_a_mark_that_an_adoption_has_left_on_one_master_does_not_count(api, mast
     masters[0].command("SET", "job", f"{TOKEN} since=1000 owner=old finished=2000", "PX", HOUR)
     for master in masters[1:]:
         master.command("SET", "job", f"{TOKEN} since=3000 owner=new", "PX", HOUR)
-    holder = api.call(api.client(masters).holder, "job")
+    # The only quorum that replies includes the mark.
+    with closed_port() as port:
+        client = api.client([*masters.urls[:2], f"redis://127.0.0.1:{port}"])
+        holder = api.call(client.holder, "job")
     assert (holder.owner, holder.finished) == ("new", None)
     found = cli(masters.urls, "status", "job", "--json")[1]
     assert (found["owner"], "finished" in found) == ("new", False)
