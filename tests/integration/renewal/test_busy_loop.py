@@ -17,7 +17,8 @@ STEPS = """
 import sys, time
 
 def steps():
-    for _ in range(20_000):
+    stop = time.monotonic() + 24
+    while time.monotonic() < stop:
         end = time.monotonic() + 0.001
         while time.monotonic() < end:
             pass
