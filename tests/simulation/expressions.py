@@ -35,7 +35,7 @@ class Token(NamedTuple):
 def python_tokens(source):
     """Yield the tokens of Python or Cython code.
 
-    A cast counts as a prefix operator. As in Python 3.11, the inside of an f-string has no tokens.
+    A cast counts as a prefix operator. The inside of an f-string has no tokens.
     """
     lines = [0, *accumulate(map(len, io.StringIO(source)))]
     depth, last, in_cast, in_for = 0, "\n", False, False

@@ -211,7 +211,7 @@ assert lock.release()
 
 
 def test_a_program_with_one_thread_forks_without_a_thread_of_ours(check):
-    """The renewal threads must stop for a fork, or CPython 3.12 and later would warn about them."""
+    """The renewal threads must stop for a fork, or CPython would warn about them."""
     first = """
 import os
 threads = []

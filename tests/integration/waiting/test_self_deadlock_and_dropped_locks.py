@@ -177,8 +177,7 @@ def test_the_block_of_a_failed_task_is_not_renewed(run, masters):
 
 @pytest.mark.extra
 def test_a_block_stays_renewed_after_the_task_that_entered_it_has_finished(run, masters):
-    # Async fixtures enter a block in a task that then finishes. So does `asyncio.wait_for` before
-    # Python 3.12.
+    # Async fixtures enter a block in a task that then finishes.
     async def main():
         async with ready(masters) as client, contextlib.AsyncExitStack() as stack:
             source = stream(client.lock("a", 1000))

@@ -6,8 +6,6 @@ rejected has a type-ignore comment, and both checkers report such a comment if i
 """
 # pyright: strict, reportMissingModuleSource=false, reportUnnecessaryTypeIgnoreComment=true
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import AsyncExitStack
