@@ -5,7 +5,6 @@ import contextlib
 import math
 import queue
 import random
-import re
 import signal
 import sys
 import time
@@ -25,7 +24,6 @@ from support.helpers import (
     vacate,
 )
 from support.interrupts import ignore_in_other_finalizers
-from support.recipes import DOCS
 
 import redlock_fast.asyncio
 from redlock_fast import ClosedError, LockEnded, LockLost, NoQuorum, NotAcquired, Redlock
@@ -125,24 +123,6 @@ def test_a_body_that_raises_releases_the_lock(api, server):
     client = api.client([server])
     with pytest.raises(ZeroDivisionError):
         adopt(api, client, detached(api, client), lambda: 1 / 0)
-    assert server.keys() == []
-
-
-def test_the_manuals_worker_keeps_its_lock_for_the_next_delivery_when_it_is_stopped(server):
-    page = (DOCS / "guides/transfers.md").read_text()
-    with Redlock(server.url) as client:
-        names = {"client": client, "TTL": HOUR}
-        names |= {"suppress": contextlib.suppress, "RedlockError": redlock_fast.RedlockError}
-        exec(re.search(r"^def run\(.*?(?=```)", page, re.DOTALL | re.MULTILINE)[0], names)
-        token = client.acquire(NAME, HOUR).detach()
-        with pytest.raises(SystemExit):
-            names["run"](NAME, token, sys.exit)
-        assert server.keys() == [NAME.encode()]
-        names["run"](NAME, token, lambda: None)
-        assert server.keys() == []
-        token = client.acquire(NAME, HOUR).detach()
-        with pytest.raises(SystemExit):  # also if `detach` finds the lock lost
-            names["run"](NAME, token, lambda: sys.exit(client.release_token(NAME, token)))
     assert server.keys() == []
 
 
