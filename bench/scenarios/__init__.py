@@ -8,6 +8,8 @@ A module needs no registration. It has:
 - `run(effort)`, which starts its own servers and yields the tables and figures of
   `bench.harness.section`. It raises if the client misbehaves.
 
+A section goes to the internals' page, unless `FOR_USERS` in `bench.report.page` names it.
+
 `run` gets a process of its own. Import optional packages and patch modules only inside it.
 """
 

@@ -86,14 +86,18 @@ def test_an_update_changes_only_its_heading_of_the_page(tmp_path, monkeypatch):
     def run_section(name, effort, folder):
         return Section(name, facts, [Figure(name, next(values), published=True)])
 
-    before = page.PAGE.read_text("utf-8")
+    for_users, before = (each.path.read_text("utf-8") for each in page.pages(page.PAGE))
     monkeypatch.setattr(command, "run_section", run_section)
-    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
+    monkeypatch.setattr(page, "PAGE", tmp_path / "reference" / "page.md")
+    internals = tmp_path / "internals" / "page.md"
     ours = re.compile(r"(?ms)^## What each feature costs\n.*?(?=^## )")
-    page.PAGE.write_text(ours.sub("", before), "utf-8")
+    for path, text in (page.PAGE, for_users), (internals, ours.sub("", before)):
+        path.parent.mkdir()
+        path.write_text(text, "utf-8")
     for first in 1, 3:  # adds the heading, and then replaces it
         assert command.main(["--update", "grants"]) == 0
-        after = page.PAGE.read_text("utf-8")
+        assert page.PAGE.read_text("utf-8") == for_users
+        after = internals.read_text("utf-8")
         assert ours.sub("", after) == ours.sub("", before)
         (text,) = ours.findall(after)
         assert re.search(rf"\| features +\| +{first} \|\n\| grants +\| +{first + 1} \|\n", text)
@@ -106,7 +110,8 @@ def test_each_benchmark_scenario_runs_and_renders_a_table(name, tmp_path):
     assert not section.error
     if section.unavailable:
         pytest.skip(section.unavailable)
-    page.write(tmp_path / "page.md", [section], EFFORTS["smoke"])
+    for each in page.pages(tmp_path / "reference" / "page.md"):
+        page.write(each, [section], EFFORTS["smoke"])
     assert "| ---" in page.body(section, details=True)
     assert ("| ---" in page.body(section)) == (name in scenarios.published())
 
@@ -127,7 +132,7 @@ def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_result
 
     monkeypatch.setattr(command, "run_section", run_section)
     monkeypatch.setattr(command, "RESULTS", tmp_path)
-    monkeypatch.setattr(page, "PAGE", tmp_path / "docs" / "page.md")
+    monkeypatch.setattr(page, "PAGE", tmp_path / "docs/reference/page.md")
     before = readme.README.read_text()
     monkeypatch.setattr(readme, "README", tmp_path / "README.md")
     readme.README.write_text(before)
@@ -136,11 +141,14 @@ def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_result
     broken.clear()
     assert command.main(["--quick"]) == 0
     assert {path.stem for path in tmp_path.glob("quick/*.json")} == set(scenarios.published())
-    assert not page.PAGE.exists()
+    assert not (tmp_path / "docs").exists()
     assert readme.README.read_text() == before
     assert command.main(["callers"]) == 0
-    assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.published())
-    assert not re.search("missed|a detail", page.PAGE.read_text())
+    texts = [each.path.read_text() for each in page.pages(page.PAGE)]
+    for_users, internals = (re.findall(r"figure of (\w+)", text) for text in texts)
+    assert set(for_users) == page.FOR_USERS
+    assert sorted(for_users + internals) == sorted(scenarios.published())
+    assert not re.search("missed|a detail", "".join(texts))
     after = readme.README.read_text()
     table, sentence, rest = after.partition(readme.HEAD)[2].split("\n\n", 2)
     assert table.startswith("| one | hosted |")

@@ -95,7 +95,7 @@ def test_the_times_beside_a_hung_server_are_on_the_page():
 
 def test_the_gain_stated_for_users_of_redlock_py_is_on_the_page():
     failed = {row[0]: row[3] for row in rows(PAGE, "Server failures") if row[1] == "killed"}
-    guide = (ROOT / "docs/guides/migrating/redlock-py.md").read_text("utf-8")
+    guide = (ROOT / "docs/reference/drop-ins.md").read_text("utf-8")
     assert "hundreds of redlock-py's calls, and none of this library's" in guide
     assert numbers(failed["redlock-py"])[0] >= 200
     assert failed["redlock_fast"] == "0"
@@ -108,7 +108,7 @@ def test_the_readme_names_the_machine_of_the_page():
 
 def test_the_published_run_had_every_library_that_the_manual_compares():
     page = PAGE.read_text("utf-8")
-    assert "Not measured" not in page
+    assert "Not measured" not in page + (ROOT / "docs/internals/benchmarks.md").read_text("utf-8")
     packages = page.partition("\n- Packages:")[2].replace(" redis ", " redis-py ")
     compared = rows(ROOT / "docs/guides/migrating.md", "Compared with other clients")
     libraries = {row[0].split()[0] for row in compared}
