@@ -234,7 +234,7 @@ class World:
             client.turn()
         self._serve_waiters()
         # Without CLIENT KILL, a broken connection's SET can run after its delete. Callers then wait
-        # until that key expires (docs/operations/permissions.md).
+        # until that key expires (docs/reference/permissions.md).
         if self.kill != "works" and any(map(self._waits_for_stored_key, self.clients)):
             self.run(max(self.ttls_ms) * MS)
             self._serve_waiters()
