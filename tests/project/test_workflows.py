@@ -1,5 +1,6 @@
-"""A release needs only `make` targets that `.ci/run` or `make test-all` runs too."""
+"""What a tag must pass before it publishes, and that the other checks still run."""
 
+import json
 import re
 import shlex
 from collections import Counter
@@ -9,6 +10,7 @@ import pytest
 import yaml
 
 ROOT = Path(__file__).parents[2]
+CI, RELEASE, WEEKLY = (f".github/workflows/{name}.yml" for name in ("ci", "release", "canary"))
 
 
 def jobs_of(workflow):
@@ -21,13 +23,31 @@ def with_called_jobs(job):
     return [each for called in jobs_of(job["uses"]).values() for each in with_called_jobs(called)]
 
 
-def jobs_before_publishing():
-    jobs = jobs_of(".github/workflows/release.yml")
+def triggers_of(workflow):
+    return yaml.safe_load((ROOT / workflow).read_text())[True]  # YAML reads `on` as true
+
+
+def all_jobs_of(workflow):
+    return [each for job in jobs_of(workflow).values() for each in with_called_jobs(job)]
+
+
+def names_before_publishing():
+    jobs = jobs_of(RELEASE)
     names = ["publish"]
     for name in names:
         needs = jobs[name].get("needs", [])
         names += sorted(({needs} if isinstance(needs, str) else set(needs)) - set(names))
-    return [job for name in names for job in with_called_jobs(jobs[name])]
+    return names
+
+
+def jobs_before_publishing():
+    jobs = jobs_of(RELEASE)
+    return [job for name in names_before_publishing() for job in with_called_jobs(jobs[name])]
+
+
+def platforms_of(workflow):
+    listed = json.loads(jobs_of(workflow)["wheels"]["with"]["platforms"])
+    return {each["platform"].partition("_")[0] for each in listed}
 
 
 def targets_in(script):
@@ -65,8 +85,29 @@ def test_a_release_needs_no_target_that_the_local_checks_lack(parts, released):
     assert released.keys() - local == set()
 
 
-def test_a_release_runs_each_part_of_test_all_once(parts, released):
-    assert {part: released[part] for part in parts} == dict.fromkeys(parts, 1)
+def test_a_tag_waits_only_for_the_ordinary_tests_the_checks_the_package_and_manylinux():
+    assert set(names_before_publishing()) == {"publish", "ci", "check-tag"}
+    assert jobs_of(RELEASE)["ci"]["uses"] == f"./{CI}"
+    gate = {"tests", "servers", "checks", "documentation", "package", "wheels"}
+    assert jobs_of(CI).keys() - {"all"} == set(jobs_of(CI)["all"]["needs"]) == gate
+    assert jobs_of(CI)["tests"]["strategy"]["matrix"]["python"] == ["3.14", "3.15"]
+    assert platforms_of(CI) == {"manylinux"}
+    assert platforms_of(".github/workflows/best-effort.yml") == {"musllinux", "macosx", "win"}
+
+
+def test_each_part_of_test_all_runs_once_in_a_release_or_weekly(parts, released):
+    assert triggers_of(WEEKLY).keys() == {"schedule", "workflow_dispatch"}
+    runs = released + Counter(target for job in all_jobs_of(WEEKLY) for target in targets_of(job))
+    assert {part: runs[part] for part in parts} == dict.fromkeys(parts, 1)
+
+
+def test_a_release_that_is_started_by_hand_publishes_nothing():
+    assert triggers_of(RELEASE) == {"push": {"tags": ["v[0-9]*"]}, "workflow_dispatch": None}
+    conditions = {name: job["if"] for name, job in jobs_of(RELEASE).items() if "environment" in job}
+    assert conditions == {
+        "publish": "github.event_name == 'push'",
+        "publish-best-effort": "${{ !cancelled() && needs.publish.result == 'success' }}",
+    }
 
 
 @pytest.mark.parametrize(
