@@ -28,6 +28,7 @@ from tools.servers.run import FOLDER, version_of
 from redlock_fast import Redlock
 
 PAGES = Path(__file__).resolve().parents[2] / "docs/operations"
+FAILOVER_SCRIPT = (PAGES.parent / "examples/failover.py").read_text()
 NAMES = [f"lock:job:{number}" for number in range(20)]
 TTL_MS = 10_000  # the default
 

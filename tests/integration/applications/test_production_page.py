@@ -66,12 +66,12 @@ def site(tmp_path, net, certs):
 def follow_the_steps_for_a_stuck_lock(site, app):
     """Find and stop `app`, which hangs under its lock, and release the claim by hand."""
     (server,) = site.servers
-    (export,) = re.findall("`(export .*?)`", PAGE)
+    exports = "; ".join(re.findall("`(export .*?)`", PAGE))
     (options,) = re.findall("`(--tls .*?)`", PAGE)
 
     def step(command, name="import"):
         command = command.replace("import:north", name).replace("redis-cli", f"redis-cli {options}")
-        return site.client.shell(f"{export}; {command}")
+        return site.client.shell(f"{exports}; {command}")
 
     listed = re.findall(r"(?m)^(\S+): held", step(LIST[0]))
     assert set(listed) == {*NAMES, "lock:import", "lock:prices", "lock:claim"}
@@ -80,7 +80,9 @@ def follow_the_steps_for_a_stuck_lock(site, app):
     step(KILL[1].removeprefix("$ ").replace("4711", pid))
     assert app.wait(20) == 128 + signal.SIGTERM
     assert not server.command("EXISTS", "lock:import")
-    step(RELEASE[0], "claim")
+    (holder,) = re.findall(r"held by (\w+)", step(STATUS[0], "claim"))
+    assert step("redis-cli GET lock:claim").startswith(holder)
+    step(RELEASE[0].replace("3fa9c1", holder), "claim")
     assert not server.command("EXISTS", "lock:claim")
 
 
@@ -157,7 +159,8 @@ def test_three_servers_keep_their_locks_through_a_rolling_restart_and_crashes(
 
 
 def test_the_applications_user_has_exactly_the_rules_of_the_page_on_permissions():
-    listed = re.findall(r"(?m)^ACL SETUSER locks (.*)", (PAGES / "permissions.md").read_text())
+    page = (PAGES.parent / "reference/permissions.md").read_text()
+    listed = re.findall(r"(?m)^ACL SETUSER locks (.*)", page)
     expected = set(" ".join(listed).split()) - {"reset", ">change-me"}
     assert set(RULES.split()) - {">locks-password"} == expected
 
@@ -193,7 +196,8 @@ class Customized:
 def test_the_applications_user_works_for_each_drop_in(make_local_masters, kind, mixins):
     (master,) = make_local_masters(1)
     rules = RULES
-    more = dict(re.findall(r"(?m)^\| (\S+) \| `(.*)` \|", section("permissions", "Drop-ins")))
+    table = section("../reference/permissions", "Drop-ins")
+    more = dict(re.findall(r"(?m)^\| (\S+) \| `(.*)` \|", table))
     if issubclass(kind, (Pottery, PythonRedisLock)):
         rules += " " + more[kind.drop_in.replace("_", "-")]
     else:

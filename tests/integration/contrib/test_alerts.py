@@ -25,7 +25,7 @@ from redlock_fast.asyncio import Redlock
 from redlock_fast.contrib.prometheus import Collector
 from redlock_fast.testing import LocalMaster, LocalMasters
 
-PAGES = Path(__file__).resolve().parents[3] / "docs/operations"
+DOCS = Path(__file__).resolve().parents[3] / "docs"
 # The rules' durations are shortened, and keep their order. The clients have their defaults.
 SHORTENED = {"1m": "5s", "2m": "10s", "5m": "15s", "10m": "20s", "30m": "25s"}
 # A false alarm has this long to show. On a busy machine, a true one may take until the limit.
@@ -119,12 +119,17 @@ ALLOWED = {("hung third", "LockServerErrors"), ("dead third, rarely used", "Lock
 
 
 def shortened_rules():
-    (rules,) = re.findall(r"```yaml\n(.*?)```", (PAGES / "metrics.md").read_text(), re.DOTALL)
+    rules = (DOCS / "examples/alerts.yml").read_text()
     return re.sub(r"\b\d+m\b", lambda duration: SHORTENED[duration[0]], rules)
 
 
 def test_every_alert_has_a_service_with_its_fault():
     assert set(re.findall(r"alert: (\w+)", shortened_rules())) == {alert for _, alert in EXPECTED}
+
+
+def test_the_manual_explains_every_alert():
+    explained = re.findall(r"(?m)^\| `(\w+)` \|", (DOCS / "operations/monitoring.md").read_text())
+    assert explained == re.findall(r"alert: (\w+)", shortened_rules())
 
 
 @pytest.mark.slow
@@ -178,7 +183,7 @@ def check_alerts(query, servers):
 
 
 def check_dashboard(query, servers):
-    text = (PAGES / "grafana.json").read_text()
+    text = (DOCS / "examples/grafana.json").read_text()
     text = text.replace("$client", ".*").replace("$__rate_interval", SHORTENED["1m"])
     panels = {panel["title"]: panel["targets"] for panel in json.loads(text)["panels"]}
     for title, targets in panels.items():

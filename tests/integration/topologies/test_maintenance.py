@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 import redis
 from support.command_line import PROGRAM
-from support.deployment import blocks
+from support.deployment import FAILOVER_SCRIPT
 from support.facades import Tasks, Threads
 from support.fakes import RESET
 from support.helpers import HOUR, Stopwatch, all_have, eventually, values_of
@@ -304,8 +304,8 @@ def test_a_failover_to_a_replica_that_is_behind_keeps_one_holder_only_after_wait
 
 @contextmanager
 def failover_script(group, replicas=1, ports=None):
-    """Start the page's script, with its constants adapted to servers without TLS and passwords."""
-    text = blocks("maintenance", "A planned Sentinel failover")[0].text
+    """Start failover.py, with its constants adapted to servers without TLS and passwords."""
+    text = FAILOVER_SCRIPT
     constants = {
         "SERVICE": group.service,
         "SENTINELS": [("127.0.0.1", port) for port in ports or group.sentinels.ports],

@@ -11,7 +11,16 @@ from functools import partial
 
 import pytest
 import redis
-from support.deployment import NAMES, blocks, checks_in, contest, section, several_machines
+from support.deployment import (
+    FAILOVER_SCRIPT,
+    NAMES,
+    Block,
+    blocks,
+    checks_in,
+    contest,
+    section,
+    several_machines,
+)
 from support.helpers import eventually
 from support.rotations import change_certificates, change_the_password
 
@@ -120,7 +129,7 @@ def test_a_sentinel_set_keeps_its_locks_through_rotations_two_planned_failovers_
     running = {}
     replicaof, *files, export = blocks("topologies", "Sentinel")
     (start,) = re.findall("`redis-server (.*?)`", section("topologies", "Sentinel"))
-    script, failover = blocks("maintenance", "A planned Sentinel failover")
+    (failover,) = blocks("maintenance", "A planned Sentinel failover")
     with several_machines(tmp_path, 3) as site:
         sentinel_port, primary = 20_000 + site.port, site.servers[0]
         prepare(site)
@@ -138,7 +147,7 @@ def test_a_sentinel_set_keeps_its_locks_through_rotations_two_planned_failovers_
         for sentinel in group.sentinels:
             site.stack.callback(sentinel.close)
         check_a_drop_in(group.master_for("service"))
-        site.client.follow(script)
+        site.client.follow(Block("file", "failover.py", FAILOVER_SCRIPT))
         with contest(site.urls) as locks:
             restart_limit()
             change_certificates(site, [site.port, sentinel_port], restart_sentinels)
