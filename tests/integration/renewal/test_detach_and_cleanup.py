@@ -30,7 +30,7 @@ def test_detach_releases_the_lock_and_raises_if_the_token_cannot_be_replaced(cli
     lock = client.acquire("a", HOUR, renew=True)
     for master in masters:
         master.command("ACL", "SETUSER", "default", "-set")
-    with pytest.raises(NoQuorum, match="so it is released"):
+    with pytest.raises(NoQuorum, match="cannot transfer lock 'a', so it is released"):
         lock.detach()
     assert not lock.held
     eventually(lambda: are_clean(masters))
