@@ -40,12 +40,12 @@ class BaseGroup(Generic[L]):
         return MappingProxyType(self._named)
 
     def remaining(self) -> float:
-        """Return the shortest remaining validity of the locks, in ms; 0.0 if any is not held."""
+        """Return the shortest time left of all the locks, in ms, or 0.0 if one is not held."""
         return float(min([lock.remaining() for lock in self._locks]))
 
     @property
     def held(self) -> bool:
-        """Is every lock held? No server is asked."""
+        """Whether you still hold every lock of the group. This asks no server."""
         return all(self._locks)
 
     def __bool__(self) -> bool:
@@ -53,16 +53,16 @@ class BaseGroup(Generic[L]):
 
     @property
     def lost(self) -> bool:
-        """Is any lock lost? The others stay held until the block ends."""
+        """Whether any lock of the group is lost. The other locks stay held until the block ends."""
         return any(lock.lost for lock in self._locks)
 
     def raise_if_lost(self) -> None:
-        """Raise `LockLost` if any lock is lost."""
+        """Raise `LockLost` if any lock of the group is lost."""
         for lock in self._locks:
             lock.raise_if_lost()
 
     def detach(self) -> NoReturn:
-        """Raise `TypeError`: a group has no single token."""
+        """Raise `TypeError`, because a group has no single token. Detach its `locks` instead."""
         raise TypeError("a group of locks cannot be detached: it has no single token")
 
     def _on_loss(self, lock: BaseLock, reason: str) -> object:
@@ -90,15 +90,15 @@ class ThreadGroup(BaseGroup[L]):
     """The methods of the sync `LockGroup` that do I/O or wait."""
 
     def extend(self, ttl: Milliseconds | None = None) -> bool:
-        """Extend all locks; False if one is lost. See `Redlock.extend_many`."""
+        """Extend all the locks with `Redlock.extend_many`, and return whether all were extended."""
         return all(self._client.extend_many(self._locks, ttl))
 
     def release(self, *, confirm: bool | None = None) -> bool:
-        """Release all locks; True if all were still held. See `Redlock.release_many`."""
+        """Release all the locks with `Redlock.release_many`, and return whether all were held."""
         return all(self._client.release_many(self._locks, confirm=confirm))
 
     def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
-        """Wait until a lock is lost or released, or for `timeout` ms. True if a lock is lost."""
+        """Wait up to `timeout` ms for any lock's loss or release. Return whether one is lost."""
         with closing(while_held(self._locks, timeout)) as waits:
             for wait in waits:
                 self._client._driver.wait(wait)

@@ -204,6 +204,27 @@ def test_a_block_that_goes_on_after_its_lock_does_not_keep_the_next_job_out(api,
     assert server.command("EXISTS", NAME, CLAIM) == 0
 
 
+@pytest.mark.parametrize("is_adopted", [True, False])
+def test_after_stop_renewal_release_token_cancels_only_an_adopted_block(server, is_adopted):
+    async def main():
+        async with redlock_fast.asyncio.Redlock(server.url) as client:
+            context = client.lock(NAME)
+            if is_adopted:
+                token = await (await client.acquire(NAME, HOUR)).detach()
+                context = client.adopted_lock(NAME, token, HOUR)
+            with pytest.raises(LockLost):
+                async with context as lock:
+                    client.stop_renewal(lock)
+                    await client.release_token(NAME, lock.token)
+                    await asyncio.sleep(0.05)
+                    finished.append(True)
+
+    finished = []
+    asyncio.run(main())
+    assert bool(finished) is not is_adopted
+    eventually(lambda: are_clean([server]))
+
+
 def test_release_many_waits_for_an_adopted_lock_as_release_does(api, server):
     client = api.client([server], confirm_release=False)
     plain = api.call(client.acquire, "plain", HOUR)
