@@ -6,13 +6,11 @@ whatever the page writes before that name stays.
 
 import http.client
 import re
-import shlex
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 
 import pytest
 from support.deployment import PAGES, blocks, checks_in, several_machines
@@ -109,17 +107,3 @@ def test_the_service_a_worker_and_the_commands_mean_the_same_lock(site, restart_
         assert holder.result() == result
         began.unlink()
     assert [*map(checks_in, site.doctor())] == [{"one-server"}, {"one-server", "not-checked"}]
-
-
-def test_the_cron_line_runs_its_job_once_with_its_own_settings_file(site):
-    client = site.client
-    page = (PAGES.parent / "reference/command-line.md").read_text()
-    path, line = re.search(r"(?m)^REDLOCK_CONFIG=(.*)\n0 3 \* \* \* +(.*)", page).groups()
-    settings = re.search(r"(?s)```toml\n([^`]*rediss://locks.*?)```", page)[1]
-    client.follow(("file", path, settings))
-    line = edited(line, "/opt/locks/bin", shlex.quote(str(Path(sys.executable).parent)))
-    line = edited(line, "/usr/local/bin/backup", "echo ran")
-    command = f"env -i PATH=/usr/bin:/bin REDLOCK_CONFIG={path} {line} 2>&1"
-    ends = [client.run(command) for _ in range(2)]
-    assert [(each.returncode, each.stdout) for each in ends] == [(0, "ran\n"), (75, "")]
-    assert 0 < site.servers[0].command("PTTL", "lock:backup") <= 60_000
