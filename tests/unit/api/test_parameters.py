@@ -103,3 +103,25 @@ def test_the_signature_equals_that_of_inspect_under_any_two_wrappers(kind):
         if outcome(signature, function) != outcome(inspect.signature, function):
             different.append((outer, inner))
     assert not different
+
+
+def forward(function, *args, **kwargs): ...
+
+
+def test_a_partial_that_is_named_after_its_method_has_no_self():
+    """Django's `method_decorator` gives this to a decorator."""
+    function = functools.wraps(Methods.__call__)(functools.partial(Methods(1).__call__))
+    assert str(signature(function)) == "(a, b=1)"
+
+
+@pytest.mark.parametrize(
+    "partial",
+    [
+        functools.partial(forward, plain),
+        functools.partial(plain, 1),
+        functools.partial(plain, d=3),
+        functools.partial(forward),
+    ],
+)
+def test_any_other_partial_has_the_parameters_of_the_function_that_it_is_named_after(partial):
+    assert signature(functools.wraps(plain)(partial)) == inspect.signature(plain)
