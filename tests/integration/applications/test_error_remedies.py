@@ -179,6 +179,17 @@ def test_connecting_is_cured_by_a_longer_wait_and_not_by_connect_timeout(api, se
     assert patient.result()
 
 
+def test_a_stall_fails_a_very_short_wait_and_not_a_wait_of_zero(api, server):
+    client = api.client([server])
+    server.pause()
+    with pytest.raises(NoQuorum):
+        api.call(client.acquire, "short", HOUR, wait=50)
+    once = api.start(client.acquire, "zero", HOUR, wait=0)
+    time.sleep(0.3)
+    server.resume()
+    assert once.result()
+
+
 def test_busy_ends_when_the_server_catches_up(api, server, make_tls_front):
     front = make_tls_front(server)
     client = api.client([front])
