@@ -80,7 +80,7 @@ def follow_the_steps_for_a_stuck_lock(site, app):
     step(KILL[1].removeprefix("$ ").replace("4711", pid))
     assert app.wait(20) == 128 + signal.SIGTERM
     assert not server.command("EXISTS", "lock:import")
-    (holder,) = re.findall(r"held by (\w+)", step(STATUS[0], "claim"))
+    holder = re.search(r"held by (\w+)", step(STATUS[0], "claim"))[1]
     assert step("redis-cli GET lock:claim").startswith(holder)
     step(RELEASE[0].replace("3fa9c1", holder), "claim")
     assert not server.command("EXISTS", "lock:claim")
