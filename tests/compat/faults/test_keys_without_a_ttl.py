@@ -171,7 +171,7 @@ def test_a_release_in_a_finalizer_that_interrupts_another_call_frees_the_lock(se
 
 
 @pytest.mark.extra
-def test_a_release_follows_its_client_to_a_new_primary():
+def test_a_release_follows_its_client_to_a_new_primary(step_log):
     with LocalSentinel(sentinels=1) as group:
         sentinel = redis.Sentinel([("127.0.0.1", group.sentinels[0].port)])
         client = sentinel.master_for(group.service)
@@ -195,6 +195,9 @@ def test_a_release_follows_its_client_to_a_new_primary():
             lock.release()
         assert new.command("EXISTS", *keys) == 0
         assert not old.command("EXISTS", "a")
+        steps = step_log.finish()
+        assert "RELEASE 'a' ends: yes" in steps
+        assert "the release of 'a' by the application's own client has deleted the key" in steps
         for each in client, *sentinel.sentinels:
             close_client(each)
 
@@ -214,8 +217,10 @@ def test_a_release_follows_the_fast_client_to_a_new_primary_that_its_own_has_not
         assert client.set("old", 1)
         with redis_lock.Lock(client, "first", 10):
             new.command("REPLICAOF", "NO", "ONE")
+        (fast_connection,) = [each["id"] for each in client.client_list() if "eval" in each["cmd"]]
         group.sentinels[0].command("SENTINEL", "REMOVE", group.service)
         group.sentinels[0].command("SENTINEL", "MONITOR", group.service, "127.0.0.1", new.port, 1)
+        old.command("CLIENT", "KILL", "ID", fast_connection)
         eventually(locks_on_new_primary, 15)
         passed, known = redis_lock.Lock(client, "a"), python_redis_lock.Lock(client, "b")
         assert passed.acquire()

@@ -55,7 +55,7 @@ cdef struct Result:     # the result of handling one reply for one item
 cdef struct Ticket:     # commands in flight: of a round, a native renewal, or a handshake step
     PyObject* round     # an owned reference, or NULL
     Lease* lease        # an owned reference for a native renewal, else NULL
-    int64_t until_ns    # the lock's new deadline if this native renewal succeeds
+    int64_t until_ns    # the lock's new deadline if this native renewal succeeds; 0: unchanged
     int item            # the round's first item, a handshake `StepId`, or a native renewal's ttl
     int k               # the number of items that the ticket covers
     int done            # replies handled
@@ -108,6 +108,7 @@ cdef class Pipeline:
     cdef int64_t text_sent[SCRIPTS]     # per script: `queued` at its last EVAL; -1: not loaded
     cdef bint only_eval                 # the server refuses EVALSHA, so each command has its text
     cdef bint only_evalsha              # the server refuses EVAL, so SCRIPT LOAD sends the texts
+    cdef bint in_failover               # set by a `FailoverWatch`: native renewals do not count
     cdef int64_t renewed_ns             # when the last native renewal was queued
     cdef int renewed_by                 # the script number of the last native renewal
     cdef Group group

@@ -3,6 +3,7 @@ from typing import NoReturn, final, type_check_only
 CALL: int
 DELETE: int
 REPAIR: int
+RENEWAL: int
 ROUTINE: int
 
 @type_check_only
