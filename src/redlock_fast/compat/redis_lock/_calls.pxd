@@ -1,1 +1,3 @@
-# This file makes setup.py compile the module, which has no C types.
+from redlock_fast._platform.step_log cimport note, quoted, refresh
+
+cdef _note_delete(lock, str event)
