@@ -10,7 +10,7 @@ import cython
 
 from redlock_fast._locking.by_token import await_delete
 from redlock_fast._locking.call import Call
-from redlock_fast._locking.hold import HELD, Hold, new_hold
+from redlock_fast._locking.hold import EXPIRED, HELD, Hold, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, SLICE, Plan, Wait
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
@@ -171,7 +171,7 @@ def first_lost(session: Session, holds: list[Hold]) -> Hold | None:
     hold: Hold
     for hold in holds:
         if hold.state is HELD and session.deadlines.refresh(hold) >= hold.deadline_ns:
-            session.lose(hold, "expired")
+            session.lose(hold, EXPIRED)
         if hold.state is not HELD:
             return hold
     return None

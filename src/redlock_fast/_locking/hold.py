@@ -35,6 +35,10 @@ HELD: Final = State.HELD
 RELEASED: Final = State.RELEASED
 LOST: Final = State.LOST
 ABANDONED: Final = State.ABANDONED
+# The two reasons for a loss, which users see as `LockLost.reason`. Code that compares a reason with
+# one of them assumes that there is no third.
+EXPIRED: Final = "expired"  # the lock's deadline has passed; its keys may still be there
+FOREIGN: Final = "foreign"  # before that deadline, a majority no longer had the lock's token
 # Added to the key of an adopted lock to give that of its claim.
 CLAIM_SUFFIX: Final = b":adopter"
 
@@ -78,7 +82,7 @@ class Hold:
         exposed: the program knows the token, so other clients may use it.
         has_block: a `with` block releases the lock when it ends.
         state: see `State`.
-        reason: why it is LOST: "expired" once the deadline has passed, "foreign" before that.
+        reason: why it is LOST: `EXPIRED` or `FOREIGN`.
         process: the fork generation of the process that acquired the lock.
         acquire_round, item: the round that acquires or adopts the lock, and its index in that
             round.

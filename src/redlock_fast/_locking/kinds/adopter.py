@@ -7,7 +7,7 @@ If those rounds overlapped, a duplicate could adopt a key that is about to be de
 from typing import Final, cast
 
 from redlock_fast._locking.batch import first_lost, release_many, send_releases
-from redlock_fast._locking.hold import CLAIM_SUFFIX, RELEASED, Hold
+from redlock_fast._locking.hold import CLAIM_SUFFIX, FOREIGN, RELEASED, Hold
 from redlock_fast._locking.kinds.group import acquire_all
 from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.request import Request
@@ -70,6 +70,6 @@ def settle_claim(session: Session, hold: Hold, has_waited: bool) -> None:
 
 def lose_with_claim(session: Session, hold: Hold) -> bool:
     """Return whether a released lock is lost, as its claim's release has found that key gone."""
-    if is_lost := cast(Hold, hold.claim).reason == "foreign" and hold.state is RELEASED:
+    if is_lost := cast(Hold, hold.claim).reason == FOREIGN and hold.state is RELEASED:
         session.lose_released(hold)
     return is_lost
