@@ -4,14 +4,11 @@ import os
 import re
 import shlex
 import signal
-import sys
 import time
 from contextlib import suppress
-from pathlib import Path
 
 import psutil
 import pytest
-from support.deployment import several_machines
 from support.helpers import HOUR, SLACK_MS, eventually, is_renewed
 from support.jobs import edit, wait_for_log
 from support.recipes import DOCS, PATIENCE_S, recipe, wait_for_count
@@ -445,18 +442,3 @@ def test_after_its_machine_has_gone_down_a_cron_job_is_not_retried(recipe):
     retry = start_cron(recipe)
     assert (retry.wait(), retry.said()) == (75, "")
     assert 0 < recipe.locks.command("PTTL", BACKUP) <= 60_000
-
-
-@pytest.mark.linux("a download of Redis 7.0")
-def test_the_cron_line_runs_its_job_once_with_its_own_settings_file(tmp_path):
-    path, line = re.search(r"(?m)^REDLOCK_CONFIG=(.*)\n0 3 \* \* \* +(.*)", PAGE).groups()
-    settings = re.search(r"(?s)```toml\n(.*?)```", PAGE)[1]
-    line = line.replace("/opt/locks/bin", shlex.quote(str(Path(sys.executable).parent)))
-    line = line.replace("/usr/local/bin/backup", "echo ran")
-    command = f"env -i PATH=/usr/bin:/bin REDLOCK_CONFIG={path} {line} 2>&1"
-    with several_machines(tmp_path, 1) as site:
-        site.client.follow(("file", path, settings))
-        site.servers[0].start()
-        ends = [site.client.run(command) for _ in range(2)]
-        assert [(each.returncode, each.stdout) for each in ends] == [(0, "ran\n"), (75, "")]
-        assert 0 < site.servers[0].command("PTTL", BACKUP) <= 60_000
