@@ -38,7 +38,7 @@ from caller import MAX_DEPTH, Caller, World, finish
 from members import AWAITED, BLOCKING
 
 # The first TLS client imports this. Under gevent, real threads that import any module together can
-# hang in its import lock, also without our package. See docs/guides/processes.md.
+# hang in its import lock, also without our package. See docs/reference/platforms.md.
 import redlock_fast._config.tls
 
 if TRIAL.style == "gevent":
