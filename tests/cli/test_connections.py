@@ -150,6 +150,27 @@ def test_a_hung_server_delays_a_command_by_one_timeout(cli, masters, make_fake, 
 
 
 @pytest.mark.extra
+@pytest.mark.timing
+def test_a_reply_that_trickles_is_given_up(cli, masters, make_fake):
+    masters[0].command("SET", "job", TOKEN, "PX", HOUR)
+    masters[1].command("SET", "job", TOKEN, "PX", HOUR)
+    slow = make_fake(lambda *_: [b"$1000\r\n", *[0.1, b"x"] * 1000])
+    with Stopwatch() as watch:
+        status, out, _ = cli([*masters.urls[:2], slow.url], "status", "job")
+    assert (status, out[:9]) == (0, "job: held")
+    assert "its reply arrives too slowly" in out
+    assert watch.ms < 3 * LIMIT_S * 1000 + 200 + SLACK_MS
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_large_reply_on_a_slow_link_is_read(cli, make_fake):
+    reply = [b"$140000\r\n", *[0.1, b"x" * 2000] * 70, b"\r\n"]  # 7 s at 160 kbit/s
+    slow = make_fake(lambda sent, _: reply if sent == [b"GET", b"job"] else PASS)
+    assert cli([slow.url], "status", "job")[0] == 0
+
+
+@pytest.mark.extra
 def test_a_silent_tls_handshake_suggests_the_other_scheme(cli, certs):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         found = causes(cli, certs.url(silent.getsockname()[1]))
