@@ -14,6 +14,7 @@ import pytest
 from support.command_line import PROGRAM, call, cli, environment, line_of, start
 from support.helpers import HOUR, are_clean, eventually
 
+from redlock_fast import LockLost
 from redlock_fast._protocol.scripts import MAX_ENTRIES
 from redlock_fast.testing import LocalCluster, LocalSentinel
 
@@ -360,6 +361,83 @@ def test_release_accepts_the_full_stored_value_as_token_even_if_quoted(cli, mast
     eventually(lambda: are_clean(masters))
 
 
+@pytest.mark.parametrize(
+    "value", [TOKEN, f"{TOKEN} since=1 owner=me", "ababab12-1234-1234-1234-123456789012"]
+)
+def test_release_frees_only_the_holder_that_status_has_shown(cli, masters, value):
+    on_all(masters, "SET", "app:job", value, "PX", HOUR)
+    run = partial(cli, masters.urls, file='prefix = "app:"')
+    shown = run("status", "job", "--json")[1]["token"]
+    released = run("release", "job", "--holder", f" {shown.upper()}")
+    assert released == (0, "", "redlock-fast: released 'job'\n")
+    eventually(lambda: are_clean(masters))
+    refused = (1, "", "redlock-fast: 'job' is not held with this token\n")
+    assert run("release", "job", "--holder", shown) == refused
+    on_all(masters, "SET", "app:job", "cd" * 20, "PX", HOUR)
+    assert run("release", "job", "--holder", shown) == refused
+    assert all(master.command("GET", "app:job") == b"cd" * 20 for master in masters)
+
+
+def test_release_by_holder_spares_a_holder_that_comes_after_its_read(cli, masters, make_proxy):
+    def replace_holder(data):
+        if b"PTTL" in data:
+            masters[0].command("SET", "job", "cd" * 20)
+        return data
+
+    masters[0].command("SET", "job", TOKEN)
+    proxy = make_proxy(masters[0])
+    proxy.up.change = replace_holder
+    assert cli([proxy.url], "release", "job", "--holder", TOKEN[:6])[0] == 1
+    assert masters[0].command("GET", "job") == b"cd" * 20
+
+
+def test_release_by_holder_leaves_data_and_read_locks(cli, masters, make_client):
+    on_all(masters, "SET", "note", "ababab is no token")
+    assert cli(masters.urls, "release", "note", "--holder", "ababab")[0] == 1
+    assert all(master.keys() == [b"note"] for master in masters)
+    with make_client(masters).read_lock("prices", HOUR):
+        (reader,) = cli(masters.urls, "status", "prices", "--json")[1]["holders"]
+        assert cli(masters.urls, "release", "prices", "--holder", reader["token"])[0] == 1
+
+
+@pytest.mark.parametrize(("dead", "status"), [(1, 0), (2, 69), (3, 69)])
+def test_release_by_holder_needs_a_majority_of_the_servers(cli, masters, dead, status):
+    on_all(masters, "SET", "job", TOKEN)
+    for i in range(dead):
+        masters.kill(i)
+    found, _, errors = cli(masters.urls, "release", "job", "--holder", TOKEN[:6])
+    assert (found, masters[0].address in errors) == (status, status == 69)
+    assert TOKEN not in errors
+    assert all(bool(master.keys()) == (status == 69) for master in list(masters)[dead:])
+
+
+def test_release_by_holder_needs_only_the_permissions_of_a_lock_and_works_with_tls(
+    cli, masters, make_tls_front
+):
+    masters[0].command("SET", "lock:job", TOKEN)
+    restricted(masters[0], "~lock:*", *MINIMAL)
+    url = make_tls_front(masters[0]).url.replace("://", "://locks:tulip@")
+    assert cli([url], "release", "job", "--prefix=lock:", "--holder", TOKEN[:6])[0] == 0
+    assert masters[0].keys() == []
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        [],
+        ["--holder="],
+        ["--holder=ababa"],
+        ["--holder", TOKEN],
+        ["--holder=ababab", "--token-fd=0"],
+    ],
+)
+def test_release_needs_exactly_six_digits_or_a_descriptor(cli, masters, words):
+    on_all(masters, "SET", "job", TOKEN)
+    status, _, errors = cli(masters.urls, "release", "job", *words)
+    assert (status, "--holder" in errors, "ababa" in errors) == (64, True, False)
+    assert all(master.keys() for master in masters)
+
+
 @linux
 def test_run_owner_records_the_host_and_a_pid_that_terminates_the_job(start, cli, masters):
     process = start("run", "job", "--prefix=app:", "--owner", "--", "sh", "-c", "echo; sleep 60")
@@ -453,3 +531,21 @@ def test_list_status_masters_and_release_work_on_sentinel_and_cluster(cli, make_
             == 0
         )
         assert wait.result()
+        assert cli(urls, "release", "job1", "--holder", locks[1].token[:6], file=file)[0] == 0
+        assert not client.locked("job1")
+        with pytest.raises(LockLost), client.semaphore("export", 1, HOUR):
+            (permit,) = cli(urls, "status", "export", "--limit=1", "--json", file=file)[1][
+                "permits"
+            ]
+            assert (
+                cli(urls, "release", permit["name"], "--holder", permit["token"], file=file)[0] == 0
+            )
+
+
+def test_the_plain_url_of_a_clusters_node_gets_the_url_to_use(cli):
+    with LocalCluster() as cluster:
+        node = next(each for each in cluster.nodes if each is not cluster.primary_of("job"))
+        advice = f"one node of a Cluster with several shards: use redis+cluster://{node.address}"
+        for words in "status job", "release job --holder ababab":
+            status, out, errors = cli([node.url], *words.split())
+            assert (status, advice in out + errors) == (69, True)
