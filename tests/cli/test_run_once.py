@@ -1,9 +1,13 @@
 """`run --min-hold` runs a scheduled job on one machine."""
 
+import os
 import signal
+import subprocess
+import sys
+from contextlib import ExitStack
 
 import pytest
-from support.command_line import call, environment, line_of, start
+from support.command_line import PROGRAM, call, environment, line_of, start
 from support.helpers import are_clean, closed_port
 
 __all__ = ["call", "environment", "start"]  # marks the imported fixtures as used
@@ -45,6 +49,93 @@ def test_a_job_that_dies_of_sigterm_releases_the_lock(start, masters):
     process.terminate()
     assert process.wait(30) == -signal.SIGTERM
     assert are_clean(masters)
+
+
+# It exits with 0 at a signal, or when its input ends.
+TRAPS = """
+import os, signal, sys
+for number in signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1:
+    if signal.getsignal(number) is not signal.SIG_IGN:
+        signal.signal(number, lambda *_: os._exit(0))
+print(flush=True)
+sys.stdin.read()
+"""
+# Gives its standard input to `run` as a terminal, and undoes what the tests' shell has ignored.
+LAUNCHER = """
+import fcntl, os, signal, sys, termios
+fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+for number in signal.SIGHUP, signal.SIGINT, signal.SIGQUIT:
+    signal.signal(number, signal.SIG_DFL)
+os.execvp(sys.argv[1], sys.argv[1:])
+"""
+
+
+@pytest.fixture
+def start_job(environment):
+    """Starts a job that traps signals, on a terminal. Returns its process, and the keyboard."""
+    with ExitStack() as stack:
+
+        def start(*wrapper):
+            keyboard, terminal = os.openpty()
+            stack.callback(os.close, keyboard)
+            stack.callback(os.close, terminal)
+            job = *wrapper, *PROGRAM, *RUN, "--", sys.executable, "-c", TRAPS
+            process = subprocess.Popen(
+                [sys.executable, "-c", LAUNCHER, *job],
+                env=environment,
+                stdin=terminal,
+                stdout=subprocess.PIPE,
+                start_new_session=True,
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            assert process.stdout.readline() == b"\n"
+            return process, keyboard
+
+        yield start
+
+
+@pytest.mark.parametrize(
+    ("send", "number", "is_finished"),
+    [
+        *((os.kill, each, False) for each in ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM")),
+        (os.killpg, "SIGTERM", False),
+        (os.kill, "SIGUSR1", True),
+    ],
+)
+def test_an_interrupted_job_keeps_its_lock_but_is_not_marked_as_finished(
+    start_job, client, send, number, is_finished
+):
+    process, _ = start_job()
+    send(process.pid, signal.Signals[number])
+    assert process.wait(30) == 0
+    assert bool(client.holder("job").finished) == is_finished
+
+
+@pytest.mark.parametrize(("key", "is_finished"), [(b"\x03", False), (b"\x04", True)])
+def test_ctrl_c_interrupts_a_job_but_the_end_of_its_input_does_not(
+    start_job, client, key, is_finished
+):
+    process, keyboard = start_job()
+    os.write(keyboard, key)
+    assert process.wait(30) == 0
+    assert bool(client.holder("job").finished) == is_finished
+
+
+def test_an_ignored_sighup_does_not_interrupt_a_job(start_job, client):
+    process, keyboard = start_job("sh", "-c", 'trap "" HUP; exec "$@"', "sh")
+    process.send_signal(signal.SIGHUP)
+    os.write(keyboard, b"\x04")
+    assert process.wait(30) == 0
+    assert client.holder("job").finished
+
+
+def test_an_interrupted_job_whose_lock_was_lost_exits_with_79(start_job, masters):
+    process, _ = start_job()
+    for master in masters:
+        master.command("SET", "job", "rival")
+    process.terminate()
+    assert process.wait(30) == 79
 
 
 def test_a_job_that_outlasts_its_min_hold_releases_the_lock(call, masters):
