@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 import redis
+from support.adoption import adopt_after_second_lock
 from support.fakes import CLOSE, SILENCE, resp
 from support.helpers import HOUR, descriptors, eventually, in_child, pair
 
@@ -278,6 +279,7 @@ def test_no_call_succeeds_on_the_old_primary_while_lookups_hang(api, masters, se
         api.start(extended.extend, 2 * HOUR),
         api.start(detached.detach),
         api.start(api.within, client.adopted_lock("c", token, 2 * HOUR, wait=0), list),
+        api.start(adopt_after_second_lock, client, "c", token, 2 * HOUR),
     ]
     for call in calls:
         with pytest.raises(NoQuorum, match="a failover is under way"):
