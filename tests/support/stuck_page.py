@@ -5,10 +5,15 @@ import shlex
 import sys
 from pathlib import Path
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/operations/stuck.md").read_text()
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGE = (DOCS / "operations/stuck.md").read_text()
 # Each is a command, and the rest of its example.
 LIST, STATUS, KILL, RELEASE = re.findall(
     r"^```console\n\$ (.*?)\n(.*?)```$", PAGE, re.DOTALL | re.MULTILINE
+)
+# The page links to this command, for a lock whose token `status` does not show.
+(RELEASE_BY_VALUE,) = re.findall(
+    "(?m)^redis-cli .*", (DOCS / "reference/command-line.md").read_text()
 )
 
 _REDIS_CLI = """\

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import redis
 from support.helpers import HOUR, eventually
-from support.stuck_page import KILL, LIST, RELEASE, STATUS, write_redis_cli
+from support.stuck_page import KILL, LIST, RELEASE, RELEASE_BY_VALUE, STATUS, write_redis_cli
 
 from redlock_fast import LockLost
 from redlock_fast.compat import redis_lock
@@ -65,6 +65,15 @@ def shell(server, tmp_path):
     )
 
 
+def release(shell, name, options=""):
+    """Run the page's steps 2 and 4 for this name."""
+    status, command = (
+        f"{step[0].replace('lock:import:north', name)} {options}" for step in (STATUS, RELEASE)
+    )
+    holder = re.search(r"held by (\w{6})\b", shell(status))[1]
+    return shell(f"{command.replace('3fa9c1', holder)} 2>&1")
+
+
 def shape(output):
     """Return `output` with tokens, times, owners and addresses masked, as they vary by run."""
     return re.sub(
@@ -97,7 +106,7 @@ def test_the_documented_command_releases_the_lock_of_a_hung_holder(
     worker = hang(3_600_000)
     client = make_client([server])
     assert client.holder("lock:import:north").owner.endswith(f":{worker.pid}")
-    shell(RELEASE[0])
+    assert release(shell, "lock:import:north") == RELEASE[1]
     assert client.acquire("lock:import:north", 10_000, wait=0)
     assert worker.poll() is None
 
@@ -135,7 +144,7 @@ def test_a_released_claim_can_be_claimed_again(shell, server, make_client):
     client = make_client([server])
     assert make_client([server]).acquire("lock:report:monday", HOUR)
     assert not client.acquire("lock:report:monday", HOUR)
-    shell(RELEASE[0].replace("lock:import:north", "lock:report:monday"))
+    release(shell, "lock:report:monday")
     assert client.acquire("lock:report:monday", HOUR)
 
 
@@ -145,7 +154,7 @@ def test_a_permit_is_released_by_its_name_and_its_holder_learns_that_only_later(
     holder, other = (make_client([server]) for _ in range(2))
     block = ExitStack()
     permit = block.enter_context(holder.semaphore("lock:export", 1, ttl=HOUR))
-    shell(RELEASE[0].replace("lock:import:north", "lock:export:permit:0"))
+    release(shell, "lock:export:permit:0")
     with other.semaphore("lock:export", 1):
         assert permit.held
     with pytest.raises(LockLost) as caught:
@@ -161,23 +170,67 @@ def test_a_lock_without_a_ttl_is_not_listed_and_is_released_by_its_whole_key(
 ):
     with (tmp_path / "locks.toml").open("a") as settings:
         settings.write('\nprefix = "lock:"')
-    release = RELEASE[0].replace("lock:import:north", "job")
     with redis.Redis(port=server.port) as connection:
         assert lock_class(connection, "job").acquire()
     assert "job" not in shell("redlock-fast list --prefix ''")
     assert "without an end" in shell("redlock-fast status job --prefix ''")
     with pytest.raises(subprocess.CalledProcessError):
-        shell(release)
-    shell(f"{release} --prefix ''")
+        release(shell, "job")
+    release(shell, "job", "--prefix ''")
     assert server.keys() == []
 
 
-def test_the_value_from_one_server_releases_the_lock_on_all_that_have_it(
+def test_the_documented_pipe_releases_a_lock_whose_token_status_does_not_show(shell, server):
+    server.command("SET", "lock:report", "worker 7")
+    assert "held by another kind of client" in shell("redlock-fast status lock:report")
+    shell(RELEASE_BY_VALUE)
+    assert server.keys() == []
+
+
+def test_the_second_lock_tells_a_running_task_from_a_lost_one(shell, server, make_client):
+    def second_lock():
+        return json.loads(shell(f"{STATUS[0]}:adopter --json || true"))["verdict"]
+
+    client, name = make_client([server], owner=True), "lock:import:north"
+    token = client.acquire(name, HOUR).detach()
+    assert second_lock() == "free"
+    with client.adopted_lock(name, token, HOUR) as lock:
+        assert second_lock() == "held"
+        lock.detach()
+    assert second_lock() == "free"
+    release(shell, name)
+    assert client.acquire(name, HOUR, wait=0)
+
+
+def test_status_tells_a_running_job_from_a_finished_and_an_interrupted_one(
+    shell, server, make_client
+):
+    def status(name):
+        return json.loads(shell(f"redlock-fast status {name} --json"))
+
+    def has_risen():
+        seen.append((status("running")["ms"], status("interrupted")["ms"]))
+        return seen[-1][0] > seen[-2][0]
+
+    client = make_client([server])
+    with client.try_lock("finished", min_hold=HOUR) as lock:
+        assert lock
+    with pytest.raises(SystemExit), client.try_lock("interrupted", min_hold=HOUR) as lock:
+        sys.exit(0)
+    assert ["finished" in status(name) for name in ("finished", "interrupted")] == [True, False]
+    with client.try_lock("running", min_hold=HOUR) as lock:
+        seen = [(HOUR, HOUR)]
+        eventually(has_risen, 25)
+    falling = [ms for _, ms in seen]
+    assert falling == sorted(falling, reverse=True)
+
+
+def test_the_lock_is_released_on_all_servers_that_have_it(
     shell, server, make_local_masters, make_client
 ):
     full, empty = make_local_masters(2)
     assert make_client([server, full]).acquire("lock:import:north", HOUR)
     options = " ".join(f"--master {each.url}" for each in (empty, server, full))
     assert f"{empty.address}  free" in shell(f"{STATUS[0]} {options}")
-    shell(f"{RELEASE[0]} {options}")
+    release(shell, "lock:import:north", options)
     eventually(lambda: server.keys() == full.keys() == [])

@@ -1,6 +1,6 @@
 """`doctor`'s checks: a function for each problem, with its severity, reason, remedy and cost.
 
-They turn the data from `facts` into findings. `docs/operations/doctor.md` lists the name of each
+They turn the data from `facts` into findings. `docs/reference/doctor.md` lists the name of each
 check. Of a server's text, only numbers and known words are shown.
 """
 
