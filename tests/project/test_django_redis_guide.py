@@ -1,4 +1,4 @@
-"""Run docs/guides/migrating/django-redis.md. These tests need the group `web`."""
+"""Run the Django programs of docs/guides/migrating/redis-py.md. They need the group `web`."""
 
 import os
 import re
@@ -11,8 +11,8 @@ from support.deployment import blocks, several_machines
 
 pytestmark = pytest.mark.extra
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs/guides/migrating/django-redis.md").read_text()
-BLOCKS = re.findall(r"(?ms)^<!-- (?:file|add to): (\S+) -->\n```python\n(.*?)^```$", PAGE)
+PAGE = (Path(__file__).resolve().parents[2] / "docs/guides/migrating/redis-py.md").read_text()
+BLOCKS = re.findall(r"(?ms)^<!-- file: (\S+) -->\n```python\n(.*?)^```$", PAGE)
 # A second caller waits beside a holder, and the holder's key is then deleted during the work.
 CONTEST = """
 import threading
@@ -80,7 +80,7 @@ def test_under_sentry_the_settings_keep_the_fast_path_and_default_timeout(
 ):
     (server,) = make_local_masters(1)
     urls = {"CACHE_URL": server.url, "LOCKS_URL": server.url}
-    (expiry,) = re.findall("`([^`]*default_timeout = 10)`", PAGE)
+    (expiry,) = re.findall("`(compat[^`]*default_timeout = 10)`", PAGE)
     settings = project / "settings.py"
     text = f"{settings.read_text()}{expiry}\n{SENTRY}"
     code = "from check import lock; lock.acquire(); print(lock.redis.pttl(lock.name) > 0)"

@@ -9,7 +9,7 @@ import pytest
 import redis
 from redis.backoff import ConstantBackoff, NoBackoff
 from redis.retry import Retry
-from support.helpers import HOUR, SLACK_MS, Stopwatch, eventually, in_time
+from support.helpers import HOUR, SLACK_MS, Stopwatch, eventually, in_time, run_script
 
 from redlock_fast import LockLost, compat
 from redlock_fast.compat._shared.fast_path import fast
@@ -18,14 +18,23 @@ from redlock_fast.compat.redis_lock import Lock
 pytestmark = pytest.mark.extra
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-REFERENCE = DOCS / "reference/drop-in-differences.md"
+REFERENCE = DOCS / "reference/drop-ins.md"
 PAGE = (DOCS / "guides/migrating/redis-py.md").read_text()
-DROP_IN, NATIVE = re.findall(r"^```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
+DROP_IN, NATIVE = re.findall(r"(?ms)(?<!-->\n)^```python\n(.*?)^```$", PAGE)
 
 
 @pytest.fixture
 def server(make_local_masters):
     return make_local_masters(1)[0]
+
+
+def test_each_import_line_of_the_guide_gives_a_drop_in():
+    guide = (DOCS / "guides/migrating.md").read_text()
+    rows = re.findall(r"`from \S+ import (\w+)` \| `(from redlock_fast.*)` \|", guide)
+    assert len(rows) == 6
+    code = [f"{line}; print({name}.__module__); del {name}" for name, line in rows]
+    done = run_script("\n".join(code))
+    assert done.stdout.split() == [line.split()[1] for _, line in rows], done.stderr
 
 
 def test_a_caller_that_is_already_waiting_gives_up_in_an_outage(server, monkeypatch):
@@ -65,7 +74,7 @@ def test_the_native_example_names_a_hung_holder_and_frees_its_lock(server, make_
 
 
 def test_the_equivalent_of_a_plain_extend_adds_to_the_time_left(server, make_client):
-    call = re.search(r"`lock.extend\(5\)`.* \| `(.*)`", PAGE)[1]
+    call = re.search(r"`lock.extend\(5\)`.* \| `(.*)`", REFERENCE.read_text())[1]
     with Stopwatch() as watch:
         lock = make_client([server]).acquire("job", 10_000)
         assert eval(call, {"lock": lock})

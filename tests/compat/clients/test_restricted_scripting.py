@@ -187,7 +187,7 @@ def test_a_first_lock_outlasts_a_pause_of_writes_that_is_longer_than_the_connect
 ):
     master = make_local_masters(1)[0]
     if b"redis_version:6." in master.command("INFO", "server"):
-        pytest.skip("needs the script flags of Redis 7; see reference/drop-in-differences.md")
+        pytest.skip("needs the script flags of Redis 7; see reference/drop-ins.md")
     with scene_of(kind) as scene:
         timeouts = {"socket_connect_timeout": 1, "socket_timeout": 30}
         subject = scene.subject(scene.client(master, **timeouts))

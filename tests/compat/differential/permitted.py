@@ -1,6 +1,7 @@
 """The ways in which a drop-in may differ from its original.
 
-Each key of `PERMITTED` names a difference that a page in docs/guides/migrating/ documents.
+Each key of `PERMITTED` names a difference that the manual documents, in docs/guides/migrating/,
+docs/reference/drop-ins.md or docs/internals/drop-in-cases.md.
 """
 
 from compat.differential.libraries import Aioredlock
