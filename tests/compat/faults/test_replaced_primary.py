@@ -13,6 +13,7 @@ from support.facades import Tasks, Threads
 from support.helpers import eventually
 
 from redlock_fast.compat import path_of, pottery, python_redis_lock, redis_lock, redis_lock_asyncio
+from redlock_fast.compat.aioredlock import Aioredlock
 from redlock_fast.compat.redlock import RedLock
 from redlock_fast.compat.redlock_py import Redlock
 from redlock_fast.testing import LocalSentinel
@@ -106,6 +107,18 @@ def test_a_renewed_lock_follows_the_sentinels_and_the_clients_other_locks_do_not
         assert is_renewed_on(group.old)
         switch(group)
         eventually(lambda: is_renewed_on(group.new), 15)
+
+
+def test_aioredlock_follows_the_sentinels_because_it_renews_its_locks(group):
+    async def is_granted_by(server):
+        return server.command("EXISTS", (await manager.lock(f"probe{time.time_ns()}")).resource)
+
+    with Tasks() as api, connected(group, api) as client:
+        manager = Aioredlock([client])
+        assert api.call(is_granted_by, group.old)
+        switch(group)
+        eventually(lambda: api.call(is_granted_by, group.new), 15)
+        api.call(manager.destroy)
 
 
 def has_moved(pool, server):

@@ -5,6 +5,7 @@ cdef dict _modules
 
 cpdef str check_attributes(client, dict attributes)
 cpdef str check_eventlet()
+cpdef str check_socket()
 
 
 @cython.locals(known=tuple, methods=tuple, i=Py_ssize_t)

@@ -2,8 +2,6 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._platform.clock cimport now_ns
 
-cdef str _PRIMARY
-
 
 cdef class PoolLogin:
     cdef object _pool

@@ -1,7 +1,7 @@
 cimport cython
 
 from redlock_fast.compat._shared.fast_path.eligibility cimport (
-    check_attributes, check_class, check_eventlet
+    check_attributes, check_class, check_eventlet, check_socket
 )
 
 
