@@ -35,6 +35,9 @@ class DropIn(SentinelSet):
                 self.engine.finish(round)
                 return self.server, (self.now - began) // MS
             self.wait(1)
+            if round.ended:  # its time is up
+                self.engine.finish(round)
+                self.engine.start(round := set_round(1), self.now)
         raise AssertionError("nothing was sent")
 
     @property
