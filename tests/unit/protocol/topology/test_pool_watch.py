@@ -22,7 +22,7 @@ class DropIn(SentinelSet):
             url=master.changed(followed_pool=ref(self), **options), timeouts=Timeouts.adaptive()
         )
 
-    def lock(self, replies=True):
+    def lock(self, reply=OK):
         """Start an acquisition. Return the server that gets it, and after how many ms."""
         began, round = self.now, set_round(1)
         self.engine.start(round, self.now)
@@ -30,8 +30,8 @@ class DropIn(SentinelSet):
             if not self.is_connected:
                 self.connect()
             if verbs(take(self.engine, 0)):
-                if replies:
-                    receive(self.engine, 0, OK, self.now)
+                if reply:
+                    receive(self.engine, 0, reply, self.now)
                 self.engine.finish(round)
                 return self.server, (self.now - began) // MS
             self.wait(1)
@@ -76,8 +76,17 @@ def test_an_idle_client_that_renews_follows_the_pool():
 
 def test_it_leaves_a_primary_that_hangs():
     drop_in = DropIn()
-    drop_in.lock(replies=False)
+    drop_in.lock(reply=None)
     for _ in range(30):
+        drop_in.wait(100, endpoint=NEW, epoch=6)
+    assert drop_in.lock()[0] == NEW
+
+
+@pytest.mark.parametrize("error", [b"NOREPLICAS", b"OOM", b"MISCONF"])
+def test_it_leaves_a_primary_that_refuses_every_lock(error):
+    drop_in = DropIn()
+    drop_in.lock(reply=b"-%s no\r\n" % error)
+    for _ in range(15):
         drop_in.wait(100, endpoint=NEW, epoch=6)
     assert drop_in.lock()[0] == NEW
 
