@@ -90,7 +90,10 @@ class ThreadGroup(BaseGroup[L]):
     """The methods of the sync `LockGroup` that do I/O or wait."""
 
     def extend(self, ttl: Milliseconds | None = None) -> bool:
-        """Extend all the locks with `Redlock.extend_many`, and return whether all were extended."""
+        """Make all the locks expire `ttl` milliseconds from now, and return whether that worked.
+
+        An outage raises `NoQuorum`, as in `Redlock.extend_many`.
+        """
         return all(self._client.extend_many(self._locks, ttl))
 
     def release(self, *, confirm: bool | None = None) -> bool:
@@ -98,7 +101,10 @@ class ThreadGroup(BaseGroup[L]):
         return all(self._client.release_many(self._locks, confirm=confirm))
 
     def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
-        """Wait up to `timeout` ms for any lock's loss or release. Return whether one is lost."""
+        """Wait until any of the locks is lost or released, and return whether one is lost.
+
+        `timeout` is the longest wait, in milliseconds. By default, there is no limit.
+        """
         with closing(while_held(self._locks, timeout)) as waits:
             for wait in waits:
                 self._client._driver.wait(wait)
