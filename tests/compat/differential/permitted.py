@@ -1,7 +1,7 @@
 """The ways in which a drop-in may differ from its original.
 
-Each key of `PERMITTED` names a difference that the manual documents, in docs/guides/migrating/,
-docs/reference/drop-ins.md or docs/internals/drop-in-cases.md.
+Each key of `PERMITTED` names a difference. Those that users need to know are also in
+docs/guides/migrating/ or docs/reference/drop-ins.md.
 """
 
 from compat.differential.libraries import Aioredlock
