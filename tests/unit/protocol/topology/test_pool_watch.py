@@ -83,12 +83,12 @@ def test_it_leaves_a_primary_that_hangs():
 
 
 @pytest.mark.parametrize("error", [b"NOREPLICAS", b"OOM", b"MISCONF"])
-def test_it_leaves_a_primary_that_refuses_every_lock(error):
+def test_it_stays_on_a_primary_that_has_refused_a_lock(error):
     drop_in = DropIn()
     drop_in.lock(reply=b"-%s no\r\n" % error)
     for _ in range(15):
         drop_in.wait(100, endpoint=NEW, epoch=6)
-    assert drop_in.lock()[0] == NEW
+    assert drop_in.lock()[0] == OLD
 
 
 def test_the_pools_move_is_remembered_while_lookups_fail():
