@@ -1,5 +1,7 @@
 """`unlock` gives an overridden `unlock_instance` the fields of the `Lock`, as the original does."""
 
+from unittest import mock
+
 import pytest
 import redis
 import redlock
@@ -36,3 +38,14 @@ def test_a_hook_that_is_set_after_the_acquire_gets_the_key_of_the_lock(client):
     manager.unlock_instance = lambda server, *fields: seen.append(fields)
     manager.unlock(lock)
     assert seen == [("res", client.get("res"))]
+
+
+@pytest.mark.parametrize("how", ["extended", "copied"])
+def test_a_key_that_a_patched_client_has_set_is_deleted_through_that_client(client, how):
+    manager = redlock_py.Redlock([client])
+    with mock.patch.object(client, "set", wraps=client.set):  # so the lock takes the direct path
+        lock = manager.lock("res", HOUR)
+        lock = manager.extend(lock, HOUR) if how == "extended" else redlock_py.Lock(*lock)
+    manager.close()  # which ends only the fast client's releases
+    manager.unlock(lock)
+    assert not client.exists("res")
