@@ -17,6 +17,7 @@ __all__ = ["recipe"]
 
 PAGE = (DOCS / "guides/scheduled-jobs.md").read_text()
 INVOICES, BACKUP = "lock:invoices", "lock:backup"
+HANDLER = "lambda number, frame: sys.exit(128 + number)"
 
 needs_run = pytest.mark.linux("run")
 pytestmark = pytest.mark.slow
@@ -95,20 +96,18 @@ def test_only_with_wait_does_the_nightly_job_survive_a_short_outage(recipe, wait
 @pytest.mark.parametrize(
     ("number", "handler", "blocks_a_retry"),
     [
-        pytest.param("SIGKILL", None, True, id="killed"),
-        pytest.param("SIGTERM", None, True, id="no handler"),
-        pytest.param("SIGTERM", "sys.exit()", True, id="exit without a status"),
-        pytest.param("SIGTERM", "sys.exit(0)", True, id="exit with 0"),
-        pytest.param("SIGTERM", "sys.exit(143)", False, id="exit with 143"),
+        pytest.param("SIGKILL", HANDLER, True, id="killed"),
+        pytest.param("SIGTERM", "signal.SIG_DFL", True, id="no handler"),
+        pytest.param("SIGTERM", "lambda *_: sys.exit()", True, id="exit without a status"),
+        pytest.param("SIGTERM", "lambda *_: sys.exit(0)", True, id="exit with 0"),
+        pytest.param("SIGTERM", HANDLER, False, id="as printed"),
     ],
 )
 def test_a_signal_frees_the_nightly_lock_only_by_an_exit_with_a_failure(
     recipe, number, handler, blocks_a_retry
 ):
     recipe.write("nightly.py", "desk.work()")
-    if handler:
-        install = f"import signal, sys; signal.signal(signal.SIGTERM, lambda *_: {handler})"
-        edit(recipe, "nightly.py", "\nsend_invoices()", f"\n{install}; send_invoices()")
+    edit(recipe, "nightly.py", HANDLER, handler)
     first = start_nightly(recipe)
     os.kill(recipe.wait_until_work_begins(), signal.Signals[number])
     first.wait()

@@ -237,6 +237,66 @@ def test_an_export_that_the_broker_refuses_leaves_no_lock(recipe):
 
 
 @pytest.mark.slow
+def test_in_an_outage_no_export_is_queued(recipe):
+    write_export(recipe)
+    recipe.locks.kill()
+    program = recipe.run("python", "-c", "import export_tasks as e; e.queue_export('north', 17)")
+    assert program.wait() == 1
+    assert "NoQuorum" in program.said()
+    assert not recipe.desk.keys()
+
+
+@pytest.mark.slow
+def test_a_process_that_is_stopped_before_delay_leaves_a_lock_without_a_task(recipe):
+    write_export(recipe)
+    stop = "import os, export_tasks as e; e.export.delay = lambda *_: os.kill(os.getpid(), 15)"
+    program = recipe.run("python", "-c", f"{stop}; e.queue_export('north', 17)")
+    assert program.wait() == -signal.SIGTERM
+    assert not recipe.desk.keys()
+    assert 0.9 * HOUR < recipe.locks.command("PTTL", EXPORT) <= HOUR
+
+
+@pytest.mark.slow
+def test_a_killed_worker_leaves_its_shop_locked_and_its_task_invisible(recipe):
+    """test_task_queues.py tests the delivery after `visibility_timeout`."""
+    write_export(recipe)
+    assert is_queued(recipe, 17)
+    killed = start_worker(recipe)
+    recipe.wait_until_work_begins()
+    os.killpg(killed.pid, signal.SIGKILL)
+    wait_for_log(start_worker(recipe), r"ready\.")
+    eventually(lambda: recipe.locks.keys() == [EXPORT.encode()], PATIENCE_S)
+    for state in "active", "reserved", "scheduled":
+        inspect = recipe.run("celery", "-A", "export_tasks", "inspect", "-t3", state)
+        assert inspect.wait() == 0
+        assert "- empty -" in inspect.said()
+    assert recipe.desk.command("HLEN", "unacked") == 1
+    assert not recipe.desk.command("EXISTS", "began")
+    assert not is_queued(recipe, 18)
+    assert 0.9 * HOUR < recipe.locks.command("PTTL", EXPORT) <= HOUR
+
+
+@pytest.mark.slow
+def test_after_lock_ended_an_export_renews_a_short_lock_without_a_second_lock(recipe):
+    """docs/operations/stuck.md recognizes this worker by these signs."""
+
+    def has_risen():
+        seen.append(recipe.locks.command("PTTL", EXPORT))
+        return seen[-1] > seen[-2]
+
+    write_export(recipe)
+    assert is_queued(recipe, 17)
+    recipe.locks.flush()
+    start_worker(recipe)
+    recipe.wait_until_work_begins()
+    seen = [HOUR]
+    eventually(has_risen, PATIENCE_S)
+    assert max(seen[1:]) <= 10_000
+    assert recipe.locks.keys() == [EXPORT.encode()]
+    recipe.let_work_end()
+
+
+@pytest.mark.slow
 def test_an_export_that_is_delivered_in_an_outage_runs_after_it(recipe):
     write_export(recipe)
     assert is_queued(recipe, 17)

@@ -194,8 +194,10 @@ def test_the_second_lock_tells_a_running_task_from_a_lost_one(shell, server, mak
     client, name = make_client([server], owner=True), "lock:import:north"
     token = client.acquire(name, HOUR).detach()
     assert second_lock() == "free"
+    assert not re.search(", (age|owner) ", shell(STATUS[0]))
     with client.adopted_lock(name, token, HOUR) as lock:
         assert second_lock() == "held"
+        assert re.search(", age .*, owner ", shell(STATUS[0]))
         lock.detach()
     assert second_lock() == "free"
     release(shell, name)
