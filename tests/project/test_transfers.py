@@ -190,6 +190,8 @@ def test_a_transferred_celery_task_that_is_sent_twice_does_its_work_once(recipe,
     eventually(lambda: re.search("retry: .*NotAcquired", worker.said()), PATIENCE_S)
     assert not recipe.desk.command("EXISTS", "began")
     if event == "deploy":
+        # Celery hangs if the signal comes while it reads the duplicate's result.
+        assert recipe.run("celery", "-A", "export_tasks", "inspect", "ping").wait() == 0
         os.kill(worker.pid, signal.SIGQUIT)  # a cold shutdown, which interrupts the task
         worker.wait()
         assert not recipe.locks.command("EXISTS", "lock:export:north")
