@@ -53,12 +53,13 @@ def test_a_job_that_dies_of_sigterm_releases_the_lock(start, masters):
 
 # It exits with 0 at a signal, or when its input ends.
 TRAPS = """
-import os, signal, sys
+import os, select, signal
 for number in signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1:
     if signal.getsignal(number) is not signal.SIG_IGN:
         signal.signal(number, lambda *_: os._exit(0))
 print(flush=True)
-sys.stdin.read()
+while not select.select([0], [], [], 0.05)[0]:  # a signal just before a wait does not end it
+    pass
 """
 # Gives its standard input to `run` as a terminal, and undoes what the tests' shell has ignored.
 LAUNCHER = """

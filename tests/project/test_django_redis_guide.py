@@ -63,7 +63,9 @@ def test_the_cache_locks_through_the_drop_in_and_excludes_old_processes(
 ):
     (server,) = make_local_masters(1)
     urls = {"CACHE_URL": server.url, "LOCKS_URL": server.url}
-    assert run(project, dict(BLOCKS)["check.py"], **urls) == re.findall("It prints `(.*?)`", PAGE)
+    assert run(project, dict(BLOCKS)["check.py"], **urls) == re.findall(
+        "should print `(.*?)`", PAGE
+    )
     assert run(project, CONTEST, **urls) == ["busy", "made", "check it"]
 
     attempt = "from reports import cache; print(cache.lock('report').acquire(blocking=False))"

@@ -1,5 +1,6 @@
 """`LocalCluster` fails over although servers limit their elections, and briefly disagree."""
 
+import shlex
 import sys
 
 import pytest
@@ -12,7 +13,7 @@ from redlock_fast.testing._cluster import _bus_args
 pytestmark = [pytest.mark.extra, pytest.mark.versions]
 
 # Imitates the rule of Redis 8.12. Older releases refuse the option, which they do not know.
-REDIS_OF_VERSION = """#!{python} -IS
+REDIS_OF_VERSION = """
 import os, sys
 
 args, option = sys.argv[1:], "--cluster-bus-port-protected-mode"
@@ -33,13 +34,13 @@ os.execv({server!r}, [{server!r}, *args])
 )
 def test_a_cluster_starts_on_a_redis_that_protects_its_bus(tmp_path, version, is_protected):
     text = REDIS_OF_VERSION.format(
-        python=sys.executable,
         version=version,
         is_protected=is_protected,
         server=find_server(),
         needed_by_server=_bus_args(find_server()),
     )
-    (program := tmp_path / "redis-server").write_text(text)
+    command = shlex.join([sys.executable, "-ISc", text])  # a #! line allows no space in its path
+    (program := tmp_path / "redis-server").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
     program.chmod(0o755)
     with LocalCluster(1, server=program) as servers, Redlock(servers.url) as client:
         assert client.acquire("job", HOUR)
